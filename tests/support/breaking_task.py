@@ -8,8 +8,8 @@ import torch
 from foedus import TorchTask, TrainingJob
 from foedus.client_sdk.dpsgd.batching import physical_batch
 from foedus.client_sdk.dpsgd.passes import planning
-from foedus.client_sdk.dpsgd.vmap.group import get_group
 from foedus.plan import ExamplePrivacy, LocalTraining
+from observed_passes import tap
 from torch import nn
 from torch.nn.functional import cross_entropy
 
@@ -44,9 +44,17 @@ def task(switch="", mixed=False, person=False):
         fault, _, rank = Path(switch).read_text().partition(" on rank ") if Path(switch).is_file() else ("", "", "")
         return fault if rank in ("", os.environ.get("RANK")) else ""
 
+    def allocate(rows):
+        fault = read_fault()
+        if fault.startswith("room for") and len(rows) > int(fault.split()[-1]):
+            raise torch.OutOfMemoryError
+        if fault == "little memory":  # an example takes 1 MB, and two ranks share 24 MB
+            physical_batch.free_bytes = planning.free_bytes = lambda _device: 24e6
+            if torch.empty(len(rows), 250_000).nbytes >= 6e6:
+                raise torch.OutOfMemoryError
+
     def losses(model, batch):
         scores, fault = model(batch[0]), read_fault()
-        num_slots = len(scores) * (group.size if (group := get_group()) else 1)
         if fault == "cox":
             return -scores[:, 0].log_softmax(0)
         if fault == "typo":
@@ -55,12 +63,7 @@ def task(switch="", mixed=False, person=False):
             raise ValueError("a label is negative")
         if fault == "compiler":
             raise subprocess.CalledProcessError(1, "gcc")
-        if fault.startswith("room for") and num_slots > int(fault.split()[-1]):
-            raise torch.OutOfMemoryError
-        if fault == "little memory":  # an example takes 1 MB, and two ranks share 24 MB
-            physical_batch.free_bytes = planning.free_bytes = lambda _device: 24e6
-            if torch.empty(num_slots, 250_000).nbytes >= 6e6:
-                raise torch.OutOfMemoryError
+        scores = scores + tap(allocate, batch[0])[:, None]
         if fault == "obscure":
             raise RuntimeError("something is wrong")
         if fault == "backward" and scores.requires_grad:

@@ -17,6 +17,7 @@ from foedus.client_sdk.dpsgd.passes.slots import Demand
 from foedus.client_sdk.dpsgd.passes.training import TrainingPasses
 from foedus.client_sdk.dpsgd.paths.clipper import GraphClipper
 from foedus.client_sdk.dpsgd.runner import Runner
+from foedus.client_sdk.dpsgd.tracing.recording import call_on_rows
 from foedus.client_sdk.tasks import mapped_evaluation
 from foedus.client_sdk.tasks.mapped_evaluation import MappedEvaluation
 
@@ -105,6 +106,19 @@ def find_plan(model, data, losses):
         planner = TrialPlanner(TrainingPasses(runner, losses, data, GraphClipper(model)), {})
         single = next(read_templates(data)).single
         return planner.plan(strip_metadata(single) if planner.may_strip(single, demand) else single, demand)
+
+
+def tap(function, values_B):
+    """Call ``function`` with the rows of all slots in each pass, on any path, as if it were a kernel.
+
+    Return a zero for each row, which the loss must add. ``function`` must be the same object in every call.
+    """
+    return call_on_rows(_call_with_rows, [values_B.detach()], function)[0]
+
+
+def _call_with_rows(rows, function):
+    function(rows[0])
+    return [torch.zeros(len(rows[0]), device=rows[0].device)]
 
 
 def hide_from_graph(loss):

@@ -10,7 +10,7 @@ from torch.utils.data import default_collate
 
 WIDTH, NUM_SOUND = 8, 12
 FAULTS = ("read", "collate", "dtype", "forward", "label", "backward")
-_MARKS = {"forward": 77.0, "backward": 88.0, "hook": 66.0}  # "hook" works, but not under vmap
+_MARKS = {"forward": 77.0, "backward": 88.0, "hook": 66.0}  # "hook" works, but takes another graph
 
 
 class Records:
