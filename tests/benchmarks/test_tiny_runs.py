@@ -43,7 +43,7 @@ def test_rules_are_measured() -> None:
 
 def test_private_steps_are_compared_with_opacus() -> None:
     row = rows("private_steps", "--only", "ordinal")["ordinal"]
-    assert row["path"] == "vmap"
+    assert row["path"] == "graph"
     assert row["default_operators"] < 3
 
 

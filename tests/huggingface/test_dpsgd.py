@@ -14,7 +14,7 @@ from cluster_launching import launch
 from foedus import TrainingJob
 from foedus.client_sdk.config.cluster import ParallelLayout
 from foedus.client_sdk.dpsgd.loading.sampling import BATCHED, GRAPH, LOOP
-from foedus.client_sdk.dpsgd.passes import planning
+from foedus.client_sdk.dpsgd.passes.slots import Demand
 from foedus.plan import ExamplePrivacy, LocalTraining
 from observed_passes import hide_from_graph, observe_passes
 
@@ -49,25 +49,25 @@ def step_error(task):
     job = TrainingJob(run="r", round=1, site="s", seed=0, training=training, privacy=privacy)
     task.private_terms(job)  # the rehearsal's step is not to be observed
     # For so few examples, the planner could find groups too expensive.
-    with observe_passes() as passes, patch.object(planning, "choose_size", return_value=AT_ONCE):
+    with observe_passes() as passes, patch.object(Demand, "choose_size", return_value=AT_ONCE):
         before, after = start.arrays(), task.train_privately(start, job).model.arrays()
     return relative_error({name: (before[name] - after[name]) / rate for name in expected}, expected), passes.paths
 
 
-def without_vmap(task):
+def without_graph(task):
     return replace(task, example_losses=hide_from_graph(task.example_losses))
 
 
 @pytest.mark.sample("gpt2", "t5")
 @pytest.mark.parametrize("name", hf.NAMES)
 def test_batched(name):
-    error, paths = step_error(without_vmap(private_task(name)))
+    error, paths = step_error(without_graph(private_task(name)))
     assert error < tolerance(name)
     assert paths == {BATCHED}
 
 
 @pytest.mark.parametrize("name", hf.NAMES)
-def test_vmap_with_the_model_s_own_loss(name):
+def test_graph_with_the_model_s_own_loss(name):
     error, paths = step_error(private_task(name, declared=False))
     assert error < tolerance(name)
     assert paths == {GRAPH}
@@ -126,7 +126,7 @@ OTHERS = {
 def test_other_architectures(other):
     like, model = OTHERS[other]
     task = replace(private_task(like), model=model)
-    (error, paths), (fallback_error, fallback_paths) = step_error(task), step_error(without_vmap(task))
+    (error, paths), (fallback_error, fallback_paths) = step_error(task), step_error(without_graph(task))
     assert max(error, fallback_error) < 2e-5
     if other == "mixtral":  # the data decide the order of an expert's tokens
         assert BATCHED not in paths | fallback_paths
@@ -154,7 +154,7 @@ def with_autocast(task):
     ids=["vit-dropout", "t5-dropout", "swin-drop-path", "autocast"],
 )
 def test_randomness_and_rounding_do_not_prevent_batching(task):
-    assert step_error(without_vmap(task()))[1] == {BATCHED}
+    assert step_error(without_graph(task()))[1] == {BATCHED}
 
 
 @cache

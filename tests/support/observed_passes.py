@@ -10,7 +10,7 @@ from foedus.client_sdk.dpsgd import step
 from foedus.client_sdk.dpsgd.batching import merging
 from foedus.client_sdk.dpsgd.checks.metadata import strip_metadata
 from foedus.client_sdk.dpsgd.checks.passes import read_templates, trial_mode
-from foedus.client_sdk.dpsgd.loading.sampling import LOOP
+from foedus.client_sdk.dpsgd.loading.sampling import GRAPH, LOOP
 from foedus.client_sdk.dpsgd.passes.fixed import FixedPass
 from foedus.client_sdk.dpsgd.passes.planning import TrialPlanner
 from foedus.client_sdk.dpsgd.passes.slots import Demand
@@ -20,19 +20,21 @@ from foedus.client_sdk.dpsgd.runner import Runner
 from foedus.client_sdk.dpsgd.tracing.recording import call_on_rows
 from foedus.client_sdk.tasks import mapped_evaluation
 from foedus.client_sdk.tasks.mapped_evaluation import MappedEvaluation
+from foedus.client_sdk.training.batch_types import map_batch
 
 
 @dataclass
 class Pass:
     """One attempt to run some examples. ``members`` are the indices of those that met the graph's conditions.
 
-    ``error`` is the type that it raised.
+    ``shapes`` is the task's batch with a shape for each tensor. ``error`` is the type that the pass raised.
     """
 
     path: str
     members: list[int]
     num_slots: int
     trains: bool
+    shapes: object
     error: type | None = None
 
 
@@ -53,7 +55,9 @@ class Passes(list):
 
     def run(self, part, function, *arguments, trains):
         path = part.route.plan.path if isinstance(part, FixedPass) else LOOP
-        self.current = observed = Pass(path, list(map(int, part.members[: part.size])), part.num_slots, trains)
+        first = int(path == GRAPH)
+        shapes = map_batch(lambda leaf: leaf.shape[first:] if torch.is_tensor(leaf) else None, part.batch)
+        self.current = observed = Pass(path, list(map(int, part.members[: part.size])), part.num_slots, trains, shapes)
         self.append(observed)
         try:
             return function(*arguments)

@@ -27,7 +27,7 @@ FEATURES = {
     "Import of a checkpoint or adapter": "files::*_is_imported*",
     "Export": "files::an_exported_*",
     "DP-SGD, batched": "dpsgd::batched",
-    "DP-SGD, vmap": "dpsgd::vmap*",
+    "DP-SGD, graph": "dpsgd::graph*",
     "DP-SGD with FSDP2": "dpsgd::fsdp",
     "DP-SGD with tensor parallelism": "dpsgd::tensor_parallel",
     "`DataLoader` with gradient accumulation": "training_loop::accumulation*",

@@ -3,7 +3,8 @@
 import pytest
 import torch
 from foedus import TorchTask
-from foedus.client_sdk.dpsgd.checks.validation import GRAPH, LOOP, choose_path
+from foedus.client_sdk.dpsgd.checks.validation import choose_path
+from foedus.client_sdk.dpsgd.loading.sampling import GRAPH, LOOP
 from foedus.client_sdk.dpsgd.loss.losses import Losses
 from foedus.client_sdk.dpsgd.step import DpSgd
 from foedus.client_sdk.task import DpSgdParameters
@@ -11,7 +12,7 @@ from foedus.client_sdk.tasks.torch_evaluation import Evaluator
 from foedus.client_sdk.training.loading import CPU, Batches
 from foedus.errors import ConfigError
 from foedus.plan import ExamplePrivacy
-from observed_passes import observe_passes
+from observed_passes import find_plan, observe_passes
 from torch import nn
 from torch.nn.functional import cross_entropy
 from torch.utils.data import default_collate
@@ -70,7 +71,7 @@ def test_training_logs_each_example_once(name):
     (note, expected), log = LOGS[name], []
     loss, silent = make_loss(note, log), make_loss(lambda *_: None, None)
     path = choose(loss)
-    assert path.name == LOOP
+    assert find_plan(MODEL, DATA, Losses(loss, None)).path == LOOP
     plans, expected_sums = {}, sum_clipped(silent, choose(silent), {})
     for _ in range(2):  # the first step also logs the synthetic examples of its trial
         log.clear()
@@ -96,7 +97,7 @@ def test_two_logs_keep_the_same_length():
         log["losses"].append(loss.item())
 
     log = {"labels": [], "losses": []}
-    choose(make_loss(note, log))
+    find_plan(MODEL, DATA, Losses(make_loss(note, log), None))
     assert len(log["labels"]) == len(log["losses"]) > 0
 
 

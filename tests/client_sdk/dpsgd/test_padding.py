@@ -16,7 +16,7 @@ from foedus.client_sdk.diagnostics.task_check import check_task
 from foedus.client_sdk.dpsgd.paths.clipper import GraphClipper, SingleExampleClipper
 from foedus.client_sdk.dpsgd.ranks import Ranks
 from foedus.client_sdk.dpsgd.step import DpSgd
-from foedus.client_sdk.dpsgd.vmap.group import get_group
+from foedus.client_sdk.dpsgd.tracing.recording import get_recorder
 from foedus.client_sdk.task import DpSgdParameters
 from foedus.client_sdk.tasks.torch_dp_sgd import TaskDpSgd
 from foedus.client_sdk.training.loading import CPU, Batches
@@ -84,23 +84,17 @@ def sum_with_pytorch(model, loss, records, collate=pad):
 
 def run_step(model, loss, records, collate=pad, clipper=GraphClipper, *, workers=0, is_batched=False, **options):
     """Return the clipped sum, and the shape of the sequences in each pass. No examples collide in a slot."""
-    shapes, units = [], len(options.get("people") or records)
-
-    def observed(model, batch, **keywords):
-        if passes.current is not None:
-            shapes.append(tuple((batch["ids"] if isinstance(batch, dict) else batch[0]).shape))
-        return loss(model, batch, **keywords)
-
+    units = len(options.get("people") or records)
     terms = DpSgdParameters(ExamplePrivacy(noise_multiplier=1.0, clip_norm=CLIP), units, units, 100, 1.0)
     data = Batches(records, units, collate, CPU, workers=WorkerOptions(workers, timeout=60 if workers else 0))
-    each = observed if is_batched else None
-    method = DpSgd(model, data, observed, each, terms, clipper(model), **options)
+    method = DpSgd(model, data, loss, loss if is_batched else None, terms, clipper(model), **options)
     before = [one.clone() for one in model.state_dict().values()]
     with observe_passes(collisions=False) as passes:
         first = method.sum_first_step()
         torch.testing.assert_close(list(model.state_dict().values()), before, atol=0, rtol=0)
-        shapes.clear()
+        passes.clear()
         torch.testing.assert_close(method.sum_first_step(), first)
+    shapes = [tuple(one.shapes["ids" if isinstance(one.shapes, dict) else 0]) for one in passes if one.shapes]
     return torch.cat([value.flatten() for value in first.values()]), shapes
 
 
@@ -173,7 +167,7 @@ def test_later_rounds_repeat_no_trial():
         calls.clear()
         run_step(model, loss, draw_series(), **kept)
         counts.append(len(calls))
-    assert counts[0] > counts[1] == 2 * 2  # two steps with a pass for each length
+    assert counts[0] > counts[1] == 2 * 2  # two steps with a trace for each length
 
 
 def test_a_new_run_repeats_the_trial():
@@ -260,7 +254,7 @@ def test_no_record_or_path_changes_the_padding_of_another(clipper):
     torch.testing.assert_close(together, alone, atol=1e-5, rtol=0)
 
 
-def test_a_record_that_leaves_vmap_reads_its_own_string():
+def test_a_record_that_leaves_its_graph_reads_its_own_string():
     def collate(rows):
         return *pad([row[:2] for row in rows]), [row[2] for row in rows]
 
@@ -280,7 +274,7 @@ def test_a_trial_sees_no_record_and_none_of_the_servers_trainable_weights():
         model.head.weight.data *= scale
 
         def features(model, x, lengths):
-            if passes.current is None and get_group() is None:
+            if passes.current is None and get_recorder() is None:
                 seen.append((x.clone(), model.head.weight.detach().clone()))
             return masked_mean(model, x, lengths)
 
@@ -298,7 +292,7 @@ def test_padded_passes_respect_the_physical_batch():
     assert shapes == [(1, 16, 3), (1, 16, 3), (1, 24, 3)]
 
 
-def test_example_losses_are_padded_under_vmap():
+def test_example_losses_are_padded_in_a_graph():
     def each(model, batch):
         return F.cross_entropy(model.head(masked_mean(model, *batch[:2])), batch[2], reduction="none")
 
@@ -306,14 +300,14 @@ def test_example_losses_are_padded_under_vmap():
     assert [shape[1] for shape in shapes] == [16, 24]
 
 
-@pytest.mark.parametrize("under_vmap", ["raises", "loops"])
-def test_example_losses_never_get_rows_of_different_lengths(under_vmap):
+@pytest.mark.parametrize("in_graph", ["raises", "loops"])
+def test_example_losses_never_get_rows_of_different_lengths(in_graph):
     def each(model, batch):
         x, lengths, labels = batch
-        if get_group() is not None and under_vmap == "raises":
+        if get_recorder() is not None and in_graph == "raises":
             raise RuntimeError("this loss has to take the batched path")
         features = masked_mean(model, x, lengths) * (lengths / lengths.max())[:, None]
-        features = torch.special.bessel_j0(x[:, 0]) + features  # the allow-list lacks this function
+        features = x[:, :3].median(1).values + features  # it has no rule for slots
         return F.cross_entropy(model.head(features), labels, reduction="none")
 
     shapes = compare(Network(), each, draw_series([9, 9, 15]), is_batched=True)
@@ -335,7 +329,7 @@ def test_a_shape_with_much_work_costs_one_trial_and_has_no_empty_slots():
     calls, wide = [], torch.randn(3, 1 << 13, generator=torch.Generator().manual_seed(0))
 
     def features(model, x, lengths):
-        calls.append(get_group())
+        calls.append(get_recorder())
         return masked_mean(model, (x @ wide).tanh() @ wide.T / 1e4, lengths)
 
     records = draw_series([600] * 3)

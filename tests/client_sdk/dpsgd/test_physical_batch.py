@@ -14,11 +14,10 @@ from foedus.client_sdk.dpsgd.batching import physical_batch
 from foedus.client_sdk.dpsgd.gradients.per_sample_gradients import LinearGradient
 from foedus.client_sdk.dpsgd.passes import planning
 from foedus.client_sdk.dpsgd.passes.meter import MemoryMeter
-from foedus.client_sdk.dpsgd.vmap.group import get_group
 from foedus.client_sdk.training.loading import CPU
 from foedus.errors import CannotLearn, TaskFailed
 from foedus.plan import ExamplePrivacy, LocalTraining
-from observed_passes import observe_passes
+from observed_passes import observe_passes, tap
 from raising_task import NUM_SOUND, WIDTH, Records, sum_by_hand, sum_by_step
 from torch import nn
 
@@ -33,14 +32,15 @@ class Device:
         self.room = room
         self.tokens = []
 
+    def allocate(self, rows):
+        self.tokens.append(rows.shape[:2].numel())
+        if self.tokens[-1] > self.room or (rows > 90).any():
+            raise torch.OutOfMemoryError
+        torch.empty(self.tokens[-1] * MB // 16, dtype=torch.complex128)  # few values, which count as little work
+
     def make_task(self, records=None, **fields):
         def losses(model, batch):
-            values = raising_task.example_losses(model, batch)
-            self.tokens.append(batch[0].shape[:2].numel() * (group.size if (group := get_group()) else 1))
-            if self.tokens[-1] > self.room or (batch[0] > 90).any():
-                raise torch.OutOfMemoryError
-            torch.empty(self.tokens[-1] * MB // 16, dtype=torch.complex128)  # few values, which count as little work
-            return values
+            return raising_task.example_losses(model, batch) + tap(self.allocate, batch[0])
 
         return replace(raising_task.task(), example_losses=losses, train_data=lambda: records or Records(), **fields)
 

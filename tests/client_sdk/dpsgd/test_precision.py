@@ -96,7 +96,7 @@ def rounds_matmuls():
 
 
 def test_no_private_pass_may_use_tf32(settings):
-    plain, seen = bad_values.make_task("cpu", None, "vmap"), []
+    plain, seen = bad_values.make_task("cpu", None, "graph"), []
 
     def loss(model, batch):
         seen.append(rounds_matmuls())

@@ -17,13 +17,12 @@ from foedus.client_sdk.config import TaskEntry
 from foedus.client_sdk.config.devices.visibility import avoid_missing_compiler
 from foedus.client_sdk.diagnostics.doctor import check_tasks
 from foedus.client_sdk.dpsgd.gradients.per_sample_gradients import LinearGradient
-from foedus.client_sdk.dpsgd.passes.replay import Replayer
 from foedus.client_sdk.dpsgd.person_sums import PersonSums
+from foedus.client_sdk.dpsgd.tracing.recording import get_recorder
 from foedus.client_sdk.dpsgd.tuning import measurement
 from foedus.client_sdk.training.conversion import module_to_model
 from foedus.errors import CannotLearn, TaskFailed
 from foedus.plan import ExamplePrivacy, LocalTraining
-from observed_passes import observe_passes
 from torch import nn
 from torch.nn.functional import cross_entropy
 from torch.utils._python_dispatch import TorchDispatchMode
@@ -126,21 +125,18 @@ def test_the_servers_weights_cannot_fail_a_round_by_the_length_of_a_record(lengt
     assert task.train_privately(module_to_model(crafted, task.layout()), JOB).num_steps == 2
 
 
-def test_a_later_round_costs_one_synthetic_example(monkeypatch):
-    monkeypatch.setattr(Replayer, "replay", lambda *_: None)  # each replay traces one too
+def test_a_later_round_costs_one_synthetic_example_and_a_trace_for_each_step():
     calls = []
 
     def losses(model, batch):
-        if passes.current is None and not (batch[0][:, None] == X).all(2).any():
-            calls.append(None)
+        calls.append(get_recorder() is not None)
         return entropy(model, batch)
 
     task = make(losses, list(zip(X, LABELS, strict=True)))
-    with observe_passes(collisions=False) as passes:
-        task.train_privately(task.initial(0), JOB)
-        calls.clear()
-        task.train_privately(task.initial(0), replace(JOB, round=2))
-    assert len(calls) == 1
+    task.train_privately(task.initial(0), JOB)
+    calls.clear()
+    task.train_privately(task.initial(0), replace(JOB, round=2))
+    assert calls == [True, True, False]
 
 
 @dataclass

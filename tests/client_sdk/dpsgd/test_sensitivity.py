@@ -36,7 +36,7 @@ def weigh_by_hand(model, batch):
 
 
 PER_EXAMPLE = weigh_by_hand
-WITHOUT_VMAP = hide_from_graph(PER_EXAMPLE)
+WITHOUT_GRAPH = hide_from_graph(PER_EXAMPLE)
 
 
 class Apply(nn.Module):
@@ -226,7 +226,7 @@ def test_default_path_is_bounded_and_matches_reference(layer, seed):
 
 @pytest.mark.parametrize("layer", LAYERS)
 def test_declared_path_is_bounded_and_falls_back_where_needed(layer, passes):
-    task = make_task(LAYERS[layer], example_losses=WITHOUT_VMAP, collate=mix)
+    task = make_task(LAYERS[layer], example_losses=WITHOUT_GRAPH, collate=mix)
     records, found = check_bound(task, 1)
     assert distance(found, reference(task, records, PER_EXAMPLE)) < 1e-4
     is_batched = layer in ("plain", "batch norm", "stateful", "sparse", "lstm", "no rule")
@@ -240,7 +240,7 @@ def test_declared_path_is_bounded_and_falls_back_where_needed(layer, passes):
 def test_a_person_is_bounded_and_matches_reference(layer, declared, passes):
     number = list(LAYERS).index(layer)
     loss = PER_EXAMPLE if declared else list(LOSSES.values())[number % 4]
-    options = {"example_losses": WITHOUT_VMAP, "examples_at_once": 4} if declared else {"loss": loss}
+    options = {"example_losses": WITHOUT_GRAPH, "examples_at_once": 4} if declared else {"loss": loss}
     task = make_task(LAYERS[layer], person=2, collate=(pad, mix)[number % 2], **options)
     records, found = check_person_bound(task, number)
     assert distance(found, reference(task, records, loss)) < 1e-4
@@ -293,7 +293,7 @@ def sort_large_values(self, x):
 
 
 def test_people_keep_their_examples_when_a_batch_is_split(passes):
-    task = make_task(lambda: Apply(sort_large_values, nn.Linear(WIDTH, WIDTH)), example_losses=WITHOUT_VMAP, person=2)
+    task = make_task(lambda: Apply(sort_large_values, nn.Linear(WIDTH, WIDTH)), example_losses=WITHOUT_GRAPH, person=2)
     rng = np.random.default_rng(0)
     records = [*draw_people(rng, (5, 5, 1, 1)), *((*draw(rng, 3, 100), person) for person in ("p0", "q", "q", "p1"))]
     assert distance(clipped_sum(task, records), reference(task, records, PER_EXAMPLE)) < 1e-4
@@ -328,8 +328,8 @@ def test_added_person_does_not_shift_dropout_masks():
         ("mixup", {}, GRAPH),
         ("mixup", {"example_losses": PER_EXAMPLE}, GRAPH),
         ("plain", {"example_losses": PER_EXAMPLE}, GRAPH),
-        ("plain", {"example_losses": WITHOUT_VMAP}, BATCHED),
-        ("plain", {"loss": WITHOUT_VMAP}, LOOP),
+        ("plain", {"example_losses": WITHOUT_GRAPH}, BATCHED),
+        ("plain", {"loss": WITHOUT_GRAPH}, LOOP),
     ],
 )
 def test_only_example_losses_select_batches(layer, options, path, passes):
@@ -364,7 +364,7 @@ def test_scripted_batch_norm_is_refused_because_its_statistics_would_stay_initia
 
 
 def test_batch_that_the_probe_did_not_foresee_is_clipped_one_example_at_a_time():
-    task = make_task(lambda: Apply(sort_large_values, nn.Linear(WIDTH, WIDTH)), example_losses=WITHOUT_VMAP)
+    task = make_task(lambda: Apply(sort_large_values, nn.Linear(WIDTH, WIDTH)), example_losses=WITHOUT_GRAPH)
     rng = np.random.default_rng(0)
     records = [*draw_records(count=8), *(draw(rng, 3, scale) for scale in (100, 300, 0.1))]
     with observe_passes(collisions=False) as passes:
@@ -374,7 +374,7 @@ def test_batch_that_the_probe_did_not_foresee_is_clipped_one_example_at_a_time()
 
 
 def test_weights_from_the_server_cannot_hide_mixing_from_the_probe(passes):
-    task = make_task(LAYERS["mixup"], example_losses=WITHOUT_VMAP)
+    task = make_task(LAYERS["mixup"], example_losses=WITHOUT_GRAPH)
 
     def zeroed():
         model = task.model()
@@ -441,7 +441,7 @@ def test_added_record_does_not_shift_dropout_masks():
 
 
 def test_batched_dropout_uses_the_whole_secret_seed(passes):
-    clipped_sum(make_task(nn.Dropout, example_losses=WITHOUT_VMAP), draw_records())
+    clipped_sum(make_task(nn.Dropout, example_losses=WITHOUT_GRAPH), draw_records())
     assert passes.paths == {BATCHED}
     data = Batches(range(4), 4, default_collate, CPU)
     with isolated_randomness(0, CPU):

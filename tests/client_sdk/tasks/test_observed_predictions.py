@@ -3,7 +3,7 @@
 import pytest
 import torch
 from foedus import PooledMetrics, TorchTask
-from foedus.client_sdk.dpsgd.vmap.group import is_batched
+from foedus.client_sdk.dpsgd.tracing.recording import get_recorder
 from foedus.client_sdk.tasks.observed_predictions import find_pooled_metrics
 from foedus.client_sdk.tasks.survey import survey_task
 from foedus.metrics.predictions import CountedMetrics
@@ -82,7 +82,7 @@ def test_ignored_labels_are_not_counted_and_need_no_further_pass():
     calls = []
 
     def loss(out, _x, y):
-        calls.append(is_batched(out))
+        calls.append(get_recorder() is not None)
         return F.cross_entropy(out, y, ignore_index=0, reduction="sum")
 
     task = make_task(loss)

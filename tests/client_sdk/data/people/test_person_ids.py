@@ -146,5 +146,5 @@ def test_private_training_counts_people_and_the_model_sees_no_id(wrap, caplog):
     assert (result.num_examples, result.num_steps) == (3, 4)
     assert task.train(start, JOB).num_examples == task.evaluate(start).num_examples == 6
     logged = str([getattr(record, "fields", record.msg) for record in caplog.records])
-    assert "'vmap'" in logged
+    assert "'graph'" in logged
     assert "secret" not in logged

@@ -108,7 +108,7 @@ def as_on_a_gpu(monkeypatch):
 
 @pytest.mark.parametrize(
     ("fault", "path"),
-    [("label", "vmap"), ("token", "batched"), ("probability", "required"), ("label", "people"), ("token", "cached")],
+    [("label", "graph"), ("token", "batched"), ("probability", "required"), ("label", "people"), ("token", "cached")],
 )
 def test_no_kernel_of_a_private_release_gets_a_bad_value(as_on_a_gpu, fault, path):
     expected = bad_values.release("cpu", fault, path)
@@ -128,7 +128,7 @@ def test_no_kernel_gets_a_bad_value_while_the_columns_are_measured(as_on_a_gpu):
 
 def test_the_rehearsal_knows_that_a_synthetic_value_may_be_out_of_range(as_on_a_gpu):
     as_on_a_gpu()
-    plain = bad_values.make_task("cpu", None, "vmap")
+    plain = bad_values.make_task("cpu", None, "graph")
     # Only real labels, which are 1000 and above, suit this loss.
     records = [(tokens, target, 1000 + label, person) for tokens, target, label, person in plain.train_data()]
     task = replace(plain, train_data=lambda: records, loss=lambda m, b: plain.loss(m, (*b[:2], b[2] - 1000)))
@@ -146,7 +146,7 @@ def test_a_bad_record_does_not_keep_a_cluster_from_finding_the_blocks(as_on_a_gp
 
 
 def test_metrics_are_reported_without_a_loss_that_rejects_the_label(as_on_a_gpu):
-    task = replace(bad_values.make_task("cpu", "label", "vmap"), metrics=lambda model, batches: {"one": 1.0})
+    task = replace(bad_values.make_task("cpu", "label", "graph"), metrics=lambda model, batches: {"one": 1.0})
     as_on_a_gpu()
     found = list(task.evaluate_examples(task.initial(0)))
     assert [index for index, metrics in enumerate(found) if metrics == {"one": 1.0}] == list(bad_values.BAD)
@@ -168,6 +168,6 @@ def test_the_fake_tensors_of_tensor_parallelism_pass_the_check():
 def test_examples_share_their_passes_despite_the_check(as_on_a_gpu):
     as_on_a_gpu()
     with observe_passes(collisions=False) as passes:
-        bad_values.release_task(bad_values.make_task("cpu", None, "vmap"))
+        bad_values.release_task(bad_values.make_task("cpu", None, "graph"))
     sizes = {(one.trains, len(one.members)) for one in passes if one.error is None}
     assert {(True, bad_values.COUNT), (False, bad_values.COUNT)} <= sizes

@@ -128,23 +128,25 @@ def collect_gradients(monkeypatch, name, added, seed, *, is_sampled):
     method = build_dp_sgd(
         Runner(model), FixedSecret(), data, Losses(loss, None), terms, seed=0, people=people, store=store, **options
     )
-    found, rows, add, clip = {}, [], UnitClipper.add, GraphClipper.clip
+    found, rows, add, clip = {}, [], UnitClipper.add_graph, GraphClipper.clip
 
-    def add_pass(units, part, *arguments):
-        if not units.has_people:
-            rows[:] = zip(part.members, [0] if part.slots is None else part.slots, strict=True)
-        return add(units, part, *arguments)
+    def add_pass(units, engine, part, bound):
+        rows[:] = zip(part.members, part.slots, strict=True)
+        return add(units, engine, part, bound)
 
     def clip_rows(clipper, gradients, num_rows, bound):
         if bound.is_filled_B is not None:
             values = torch.cat([one.materialise().reshape(num_rows, -1) for one in gradients.values()], 1)
             units = zip(sample, range(num_rows), strict=False) if people else rows
-            found.update(((step, int(unit)), values[row].numpy().tobytes()) for unit, row in units)
+            for unit, row in units:
+                if bound.is_filled_B[row]:
+                    assert (step, int(unit)) not in found
+                    found[step, int(unit)] = values[row].numpy().tobytes()
         return clip(clipper, gradients, num_rows, bound)
 
     random = np.random.default_rng(seed)
     with monkeypatch.context() as patch:
-        patch.setattr(UnitClipper, "add", add_pass)
+        patch.setattr(UnitClipper, "add_graph", add_pass)
         patch.setattr(GraphClipper, "clip", clip_rows)
         for step in range(STEPS):
             sample = np.sort(random.choice(np.arange(1, num_units), size - 4 + step, replace=False))
