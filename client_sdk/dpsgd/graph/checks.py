@@ -119,8 +119,11 @@ def _is_extended(size: int, stride: int) -> bool:
     return size > 1 and stride > 0
 
 
-def find_slot_classes(program: Program, trials: Iterable[Callable[[], Memory]]) -> Indices:
-    """Return the class of each slot. Each trial has one example in all slots, and two must have finite results."""
+def find_slot_classes(program: Program, trials: Iterable[Callable[[], Memory]], first: int) -> Indices:
+    """Return the class of each slot. Each trial has one example in all slots.
+
+    Two must have finite outputs, beginning with the ``first``.
+    """
     comparison, num_finite = _Comparison(program.size), 0
     for prepare in trials:
         try:
@@ -132,7 +135,7 @@ def find_slot_classes(program: Program, trials: Iterable[Callable[[], Memory]]) 
             continue
         if comparison.has_scalar_tail or comparison.classes.max() == program.size - 1:
             return np.arange(program.size)
-        num_finite += is_finite(outputs)
+        num_finite += is_finite(outputs[first:])
     return comparison.classes if num_finite > 1 else np.arange(program.size)
 
 

@@ -129,7 +129,7 @@ class GraphEngine:
         return compiled.obstacle
 
     def bind(self, graph: ExampleGraph) -> bool:
-        """Find the tensors and numbers that a graph reads now. Return False if the task's code has changed its calls."""
+        """Find the tensors and numbers that a graph reads now. Return False if its operators have changed."""
         if graph not in self._bindings:
             calls, found = self._traces.get(graph, (None, None))
             if calls is None or not calls.matches(partial(self._traced.compute, None)):
@@ -178,7 +178,9 @@ class GraphEngine:
 
         with hide_loops(), full_precision(self._device):
             trials = (partial(prepare, seed) for seed in range(NUM_SLOT_TRIALS))
-            return checks.find_slot_classes(graph.compile(size).program, trials)
+            return checks.find_slot_classes(
+                graph.compile(size).program, trials, graph.num_conditions + self._traced.trains
+            )
 
     def _trace_again(self, graph: ExampleGraph) -> Outer | None:
         """Update a graph's real numbers and return its outer tensors, unless its operators have changed."""

@@ -67,6 +67,7 @@ class ExampleGraph:
         self._conditions = list(
             {one.view if one.value is None else at: one for at, one in enumerate(conditions)}.values()
         )
+        self.num_conditions = len(self._conditions)
         self._outputs = [*(condition.view for condition in self._conditions), *views]
         self.frozen: FrozenNodes | None = None
         if min_frozen is not None and (split := split_frozen(trace, self._nodes, self._outputs, min_frozen, device)):
@@ -80,8 +81,8 @@ class ExampleGraph:
         return self._compiled[size]
 
     def read(self, outputs: Sequence[Tensor], size: int) -> tuple[Any, Tensor, Tensor]:
-        """Return a pass's result, which slots meet all K conditions, [B], and the values that those have read, [B, K]."""
-        count = len(self._conditions)
+        """Return a pass's result, which slots meet all K conditions, [B], and their readings, [B, K]."""
+        count = self.num_conditions
         is_valid_B = torch.ones(size, dtype=torch.bool, device=self._device)
         readings_BK = torch.stack(list(outputs[:count]), 1) if count else is_valid_B.new_empty(size, 0)
         for values_B, condition in zip(outputs, self._conditions, strict=False):

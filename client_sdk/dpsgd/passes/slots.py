@@ -87,7 +87,7 @@ class Demand(NamedTuple):
         a shape with many examples and a shape with one.
         """
         if not self.has_one_shape:
-            size = min(math.sqrt(self.expected * ratio / 8), 2 * ratio)
+            size = min(math.sqrt(self.expected * ratio / 8), 2 * ratio, max(VECTOR, self.expected / 4))
             size = self.fit(size if size >= 3 else 1)  # two slots would save less than they waste
             return size if size <= most else 1 << int(math.log2(most))
         step, deviation = VECTOR if device_type == "cpu" else _GPU_STEP, math.sqrt(self.expected)
