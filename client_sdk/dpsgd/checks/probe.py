@@ -66,6 +66,7 @@ def open_probe(runner: Runner, data: Batches, losses: Losses, limit: int | None)
             if not probe.is_usable:  # some parameters have a domain, as a standard deviation does
                 restore()
                 probe = Probe(runner, data, losses, limit)
+                probe.has_random_weights = False
             yield probe
             probe.state.verify()
         finally:
@@ -92,6 +93,7 @@ class Probe:
         writes_frozen: whether the forward pass may write frozen parameters, as far as ``find_written_state`` saw.
         is_usable: whether an example has a finite loss. The checks need one.
         example: the first such example.
+        has_random_weights: False if the trainable weights are the server's, because random ones suit no example.
     """
 
     def __init__(self, runner: Runner, data: Batches, losses: Losses, limit: int | None) -> None:
@@ -104,7 +106,7 @@ class Probe:
         self._examples = list(dropwhile(lambda one: runner.any(not math.isfinite(self._evaluate([one]))), examples))
         self.is_usable = bool(self._examples)
         self.example = self._examples[0] if self._examples else None
-        self.writes_frozen = False
+        self.writes_frozen, self.has_random_weights = False, True
 
     def find_written_state(self) -> list[str]:
         """Name the model state that a forward pass changes."""

@@ -107,7 +107,7 @@ def _find_fastest_path(runner: Runner, data: Batches, losses: Losses, at_once: i
     with open_probe(runner, data, losses, at_once) as probe:
         _require_repeatable(probe)
         path = _recall_or_choose(runner, probe, data, losses, at_once)
-    if digest is not None:
+    if digest is not None and probe.has_random_weights:
         losses.verdicts[digest] = path.writes_frozen, path.name, path.reason
     if path.name != GRAPH:
         log_path(path.name, path.reason)

@@ -85,12 +85,12 @@ def test_new_trainable_weights_need_no_new_comparison(site):
     assert site.uses_batches(Mixer())
     assert max(site.trial_sizes) > 1
     assert site.uses_batches(Mixer())
-    assert max(site.trial_sizes) == 1
+    assert not site.trial_sizes
 
 
 @pytest.mark.parametrize("kind", ["buffer", "frozen", "bounded"])
 def test_server_cannot_pass_with_one_model_and_mix_examples_with_another(site, kind):
-    sees_gate = site.is_sharded or kind == "buffer"  # otherwise the trial replaces it with a random value
+    sees_gate = site.is_sharded or kind != "bounded"  # otherwise the trial replaces it with a random value
     for gate in (0.0, -2.0, -2.0, 0.0):
         torch.manual_seed(0)
         assert site.uses_batches(Mixer(gate, kind)) == (gate == 0 and sees_gate)
