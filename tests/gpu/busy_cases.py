@@ -1,9 +1,12 @@
 """Private passes whose numbers of kernels and waits must not grow with the sample."""
 
+import copy
+
 import numpy as np
 import torch
 from foedus import TorchTask
 from foedus.client_sdk.dpsgd.paths.clipper import GraphClipper
+from foedus.client_sdk.dpsgd.precision import AutocastRunner
 from foedus.client_sdk.dpsgd.step import DpSgd
 from foedus.client_sdk.task import DpSgdParameters
 from foedus.client_sdk.tasks.torch_evaluation import Evaluator
@@ -59,10 +62,43 @@ def count_step(device, name, size):
         data = Batches(records, size, collate, torch.device(place))
         method = DpSgd(model, data, compute_loss, None, terms, GraphClipper(model))
         sums.append(torch.cat([value.flatten() for value in method.sum_first_step().values()]))
-    read_counters()
-    with observe_passes(collisions=False) as passes:
-        method.differentiate(0, np.arange(size))
+    for step in range(3):
+        read_counters()
+        with observe_passes(collisions=False, conditions=False) as passes:
+            method.differentiate(step, np.arange(size))
     return read_counters() | {"passes": len(passes), "distance": float((sums[0] - sums[1]).norm() / sums[0].norm())}
+
+
+def follow_changes(device, precision):
+    """Change all that a captured pass reads. Return each step's distance from a CPU's, and the captured passes."""
+    torch.manual_seed(0)
+    records = [(torch.randint(50, (6,)), index % 2 if index != 7 else 9) for index in range(40)]
+    layer = nn.TransformerEncoderLayer(32, 2, 64, batch_first=True)
+    model = nn.Sequential(nn.Embedding(50, 32), layer, nn.Flatten(), nn.Linear(6 * 32, 2))
+    settings, gradients = {}, []
+
+    def loss(model, batch):
+        scores = model(batch[0]).float() * settings["table"] * settings["weight"]
+        return nn.functional.cross_entropy(-scores if batch[0][0, 0] < 10 else scores, batch[1])
+
+    terms = DpSgdParameters(ExamplePrivacy(noise_multiplier=1e-9, clip_norm=0.5), 40, 16, 12, 1e-9)
+    for place in map(torch.device, ("cpu", device)):
+        own, data = copy.deepcopy(model).to(place), Batches(records, 16, default_collate, place)
+        runner = AutocastRunner(own, precision if place.type != "cpu" else "as-built", place)
+        method = DpSgd(own, data, loss, None, terms, GraphClipper(own), runner=runner)
+        for step in range(12):
+            settings.update(table=torch.tensor([1.0, 1 + step / 5], device=place), weight=1 + (step > 8))
+            own[3].weight.data.mul_(1.1)
+            method._mechanism.clip_norm *= 1.1
+            method.differentiate(step, np.arange(step, 16 + 2 * step))
+            gradients.append(torch.cat([one.grad.flatten().cpu() for one in own.parameters()]))
+    (findings,) = method.plans.values()
+    return {
+        "distances": [
+            float((one - other).norm() / one.norm()) for one, other in zip(gradients, gradients[12:], strict=False)
+        ],
+        "captured": sum(one.graph is not None for one in findings.cuda_graphs._captures.values()),
+    }
 
 
 def read_cudnn_flags(device):

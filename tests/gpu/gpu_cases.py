@@ -164,13 +164,14 @@ def train_with_frozen_layers(device, batched):
     """Return the rows that the frozen layers compute in two rounds and two evaluations, and compare with a CPU."""
     rows = []
 
-    class Counting(nn.Tanh):
-        def forward(self, x):
-            rows.append(len(x) * (get_group().size if is_batched(x) else 1))
-            return x.tanh()
+    class Counting(TorchDispatchMode):
+        def __torch_dispatch__(self, func, _types, args=(), kwargs=None):
+            if func.__name__.startswith("addmm") and args[1].shape[1] == 300 and args[1].min() < -1:  # a record
+                rows.append(len(args[1]))
+            return func(*args, **(kwargs or {}))
 
     def build():
-        encoder = nn.Sequential(nn.Linear(300, 400), Counting()).requires_grad_(False)
+        encoder = nn.Sequential(nn.Linear(300, 400), nn.Tanh()).requires_grad_(False)
         return nn.Sequential(encoder, nn.Linear(400, 2))
 
     def compute_losses(model, batch):
@@ -197,10 +198,12 @@ def train_with_frozen_layers(device, batched):
     counts = []
     for number in (1, 2):
         rows.clear()
-        with observe_passes(collisions=False):  # collisions would start the slot check, on synthetic rows
+        with observe_passes(collisions=False), Counting():  # collisions would start the slot check
             trained = task.train_privately(initial, replace(job, round=number)).model
         torch.testing.assert_close(trained.trainable_D, expected.trainable_D, rtol=0, atol=1e-4)
-        torch.testing.assert_close(task.evaluate(trained).metrics["loss"], loss, rtol=1e-3, atol=0)
+        with Counting():
+            evaluated = task.evaluate(trained)
+        torch.testing.assert_close(evaluated.metrics["loss"], loss, rtol=1e-3, atol=0)
         counts.append(sum(rows))
     return counts
 
@@ -218,7 +221,7 @@ def sum_in_groups(device, sizes):
     """Return a convolutional network's largest distance between sums by group size, and cuDNN's TF32 flags."""
     allowed = []
 
-    class Watched(TorchDispatchMode):  # unlike a hook, it also sees the backward pass under vmap
+    class Watched(TorchDispatchMode):  # unlike a hook, it also sees the passes of a graph
         def __torch_dispatch__(self, func, _types, args=(), kwargs=None):
             if func.__name__.startswith("convolution"):
                 allowed.append(torch.backends.cudnn.allow_tf32)

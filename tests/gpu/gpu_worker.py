@@ -162,11 +162,11 @@ def check_device():
 
 def release_on_ranks(folder, fault, layout):
     """Compare the private sum and evaluation of a cluster with those of one CPU process."""
-    parameters = {"device": DEVICE, "fault": fault, "path": "vmap"}
+    parameters = {"device": DEVICE, "fault": fault, "path": "graph"}
     entry = TaskEntry(entry=f"{bad_values.__file__}:make_task", parameters=parameters, layout=layout)
     task = load_tasks({"bad": entry}, Path(folder), make_cluster_settings(max_restarts=0))["bad"].task
     try:
-        bad_values.compare(bad_values.release_task(task), bad_values.release("cpu", fault, "vmap"))
+        bad_values.compare(bad_values.release_task(task), bad_values.release("cpu", fault, "graph"))
     finally:
         task.ranks.close()
 

@@ -1,19 +1,28 @@
 """A private pass gives a GPU its whole sample at once."""
 
+import os
+
 import pytest
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]  # the first test also compiles the emulated GPU
 
 
-@pytest.mark.parametrize(("name", "most_waits"), [("long lstm", 1), ("packed gru", 3), ("batch norm", 1)])
+@pytest.mark.parametrize(("name", "most_waits"), [("long lstm", 1), ("packed gru", 1), ("batch norm", 1)])
 def test_kernels_and_waits_do_not_grow_with_the_sample(worker, name, most_waits):
     worker.require_emulator()
     few, many = (worker.call("run_busy_case", case="count_step", name=name, size=size) for size in (16, 256))
     print(name, few, many)
     assert many["distance"] < 1e-4
-    assert many["passes"] == 1
+    assert many["passes"] == many["replays"] == 1
     assert many["kernels"] == few["kernels"]
     assert many["synchronisations"] <= most_waits
+
+
+@pytest.mark.parametrize(("precision", "tolerance"), [("as-built", 1e-3), ("bf16", 0.1)])
+def test_a_captured_pass_follows_the_sample_the_weights_and_the_task(worker, precision, tolerance):
+    found = worker.call("run_busy_case", case="follow_changes", precision=precision)
+    assert max(found["distances"]) < tolerance
+    assert found["captured"] or os.environ.get("TEST_DEVICE") == "cpu"
 
 
 def test_cudnn_does_not_plan_for_each_size_of_the_sample(worker):

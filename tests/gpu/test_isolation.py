@@ -11,7 +11,7 @@ def test_a_value_out_of_range_disables_the_emulated_gpu(worker):
     worker.call("check_assertions")
 
 
-@pytest.mark.parametrize("path", ["vmap", "batched", "required", "people", "cached"])
+@pytest.mark.parametrize("path", ["graph", "batched", "required", "people", "cached"])
 @pytest.mark.parametrize("fault", ["label", "token", "probability"])
 def test_a_bad_record_counts_as_zero_as_on_a_cpu(worker, fault, path):
     worker.call("run_case", name="release_bad_values", fault=fault, path=path)

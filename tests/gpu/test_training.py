@@ -93,7 +93,7 @@ def test_the_emulated_gpu_rejects_mixed_devices_and_counts_transfers(worker):
     assert (counters["synchronisations"], counters["bytes_to_host"]) == (2, 12)
 
 
-@pytest.mark.parametrize("batched", [False, True], ids=["vmap", "batched"])
+@pytest.mark.parametrize("batched", [False, True], ids=["graph", "batched"])
 def test_frozen_layers_run_only_in_the_first_round(worker, batched):
     first, second = worker.call("run_case", name="train_with_frozen_layers", batched=batched)
     assert first >= 16

@@ -54,7 +54,10 @@ class DenseGradient:
         return self.grad_BP
 
     def squared_norms(self) -> Tensor:
-        return self._flat().square().sum(1)
+        if self.grad_BP.is_cpu:  # its vector_norm adds the values up one by one, which loses precision
+            return self._flat().square().sum(1)
+        norms_B: Tensor = torch.linalg.vector_norm(self._flat(), dim=1)
+        return norms_B.square()
 
     def weighted_sum(self, factors_B: Tensor) -> Tensor:
         return (factors_B.to(self.grad_BP.dtype) @ self._flat()).reshape(self.grad_BP.shape[1:])

@@ -11,13 +11,16 @@ import torch
 from torch import Tensor
 
 from ....core.logs import log_event
+from ...training.batch_types import batch_leaves
+from ..gradients.provenance import list_tensors
 from ..loading.failures import release_frames
 
 log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-_PATIENCE = 2  # ordinary runs; they also let cuBLAS and cuDNN prepare their kernels
+_TOLERANCE = 1e-3  # for atomic additions
+_PATIENCE = 1  # ordinary runs before a capture, which let cuBLAS and cuDNN prepare their kernels
 
 
 @dataclass(slots=True)
@@ -52,13 +55,18 @@ class CudaGraphs:
             capture = self._captures[key] = _Capture(state)
         capture.num_runs += 1
         has_room = sum(one.num_bytes for one in self._captures.values()) < self.max_bytes
-        if capture.num_runs == _PATIENCE + 1 and has_room and not self._has_failed:
-            self._capture(capture, function, inputs)
         if capture.graph is None:
+            if capture.num_runs == _PATIENCE + 1 and has_room and not self._has_failed:
+                self._capture(capture, function, inputs)
             return function(inputs)
         torch._foreach_copy_(list(capture.inputs), inputs, non_blocking=True)
         capture.graph.replay()  # type: ignore[no-untyped-call]
         result: T = capture.result
+        if capture.num_runs == _PATIENCE + 2:  # the first replay
+            expected = function(inputs)
+            if not _is_close(result, expected):
+                self._give_up(RuntimeError("a replay has not given the results of an ordinary pass"))
+            return expected
         return result
 
     def clear(self) -> None:
@@ -76,13 +84,18 @@ class CudaGraphs:
         except Exception as error:  # noqa: BLE001  (the ordinary pass gives the same result)
             torch.cuda.set_stream(stream)
             release_frames(error)
-            self._has_failed, capture.result = True, None
-            log_event(log, "dp_sgd_cuda_graph_failed", logging.INFO, error)
+            self._give_up(error)
             return
         capture.graph, capture.inputs = graph, static
         capture.num_bytes = torch.cuda.memory_allocated(device) - before
 
+    def _give_up(self, error: Exception) -> None:
+        self._has_failed = True
+        self.clear()
+        log_event(log, "dp_sgd_cuda_graph_failed", logging.INFO, error)
 
-def can_capture(device: torch.device) -> bool:
-    """Return whether this build of PyTorch has CUDA graphs for the device."""
-    return device.type == "cuda" and torch.backends.cuda.is_built()  # type: ignore[no-untyped-call]
+
+def _is_close(found: Any, expected: Any) -> bool:
+    pairs = zip(*(list_tensors(batch_leaves(result)) for result in (found, expected)), strict=True)
+    values = [(one.float().nan_to_num(0, 0, 0), other.float().nan_to_num(0, 0, 0)) for one, other in pairs]
+    return bool(sum((one - other).norm() for one, other in values) <= _TOLERANCE * sum(one.norm() for _, one in values))

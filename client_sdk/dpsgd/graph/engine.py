@@ -34,7 +34,7 @@ from ..tracing.nodes import WEIGHTS, Outer, Trace
 from ..tracing.randomness import encode_seeds
 from . import checks
 from .call_log import CallLog, Wrap
-from .cuda_graphs import CudaGraphs, can_capture
+from .cuda_graphs import CudaGraphs
 from .example_graph import Courses, ExampleGraph, Outcomes
 from .frozen_outputs import FrozenOutputs
 from .program import NUMBERS, Memory
@@ -210,7 +210,7 @@ class GraphEngine:
     ) -> Any:
         fixed: Memory = {NUMBERS: binding.numbers, **binding.outer}
         with full_precision(self._device):
-            if key is None or not can_capture(self._device) or not own:
+            if key is None or self._device.type != "cuda" or not own:
                 return compute(fixed | own, others)
             sources, outer = graph.trace.sources, binding.outer.items()
             own = own | {b: whole for b, whole in outer if not sources[b] & WEIGHTS and len(whole) <= _MOST_COPIED}

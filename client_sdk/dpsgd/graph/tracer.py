@@ -179,7 +179,9 @@ class _PythonReads(TorchFunctionMode):
         if func is functional.embedding:
             return func(*args, **kwargs | {"sparse": False})
         if name in ("batch_norm", "instance_norm"):
-            with torch.backends.cudnn.flags(enabled=False, allow_tf32=False):
+            with ExitStack() as stack:
+                stack.callback(torch._C._set_cudnn_enabled, torch._C._get_cudnn_enabled())
+                torch._C._set_cudnn_enabled(False)
                 return func(*args, **kwargs)
         if name in _CONVERSIONS:
             nested = list_tensors([one for one in args if not isinstance(one, Tensor)])

@@ -6,6 +6,7 @@ A real device type makes both foedus and torch take their CUDA branches. A Priva
 ``== "cuda"`` test, fake tensors have no values, and a tensor subclass changes torch's choice of optimizer kernels.
 """
 
+import collections
 import contextlib
 import ctypes
 import functools
@@ -22,15 +23,25 @@ _library.emulated_recover.restype = ctypes.c_bool
 
 import torch  # noqa: E402
 import torch.distributed as dist  # noqa: E402
+from torch.utils._python_dispatch import TorchDispatchMode  # noqa: E402
+from torch.utils._pytree import tree_leaves  # noqa: E402
 
 MEMORY_BYTES = 16 << 30
 _COUNTERS = ("synchronisations", "bytes_to_host", "bytes_to_device", "kernels")
+_counted = collections.Counter()
 _NO_OPS = ("_lazy_init", "synchronize", "empty_cache", "set_stream", "set_rng_state", "manual_seed", "manual_seed_all")
 
 
 def read_counters():
     """Return the device's counters and reset them."""
-    return {name: _library.emulated_count(index) for index, name in enumerate(_COUNTERS)}
+    counters = _peek_counters()
+    _counted.clear()
+    return counters
+
+
+def _peek_counters():
+    _counted.update({name: _library.emulated_count(index) for index, name in enumerate(_COUNTERS)})
+    return {name: _counted[name] for name in (*_COUNTERS, "replays")}
 
 
 def recover():
@@ -63,6 +74,52 @@ class _Event(torch.Event):
         return super().__new__(cls, device="cuda")
 
 
+class _Graph(TorchDispatchMode):
+    """Repeats operators on the memory that they had in the capture. As with CUDA, that computes and reads nothing."""
+
+    def __init__(self):
+        super().__init__()
+        self.calls = []
+
+    @classmethod
+    def _should_skip_dynamo(cls):
+        return False
+
+    def __torch_dispatch__(self, func, _types, args=(), kwargs=None):
+        result = func(*args, **(kwargs or {}))
+        given = {one.untyped_storage()._cdata for one in tree_leaves((args, kwargs)) if torch.is_tensor(one)}
+        new = [
+            one if torch.is_tensor(one) and one.untyped_storage()._cdata not in given else None
+            for one in tree_leaves(result)
+        ]
+        if func._schema.is_mutable or any(one is not None for one in new):
+            self.calls.append((func, args, kwargs or {}, new))
+        return result
+
+    def pool(self):
+        return None
+
+    def replay(self):
+        _counted["replays"] += 1
+        for func, args, kwargs, kept in self.calls:
+            for target, values in zip(kept, tree_leaves(func(*args, **kwargs)), strict=True):
+                if target is not None:
+                    target.copy_(values)
+
+
+@contextlib.contextmanager
+def _capture(graph, *_args):
+    before = _peek_counters()
+    with graph:
+        yield
+    if any(_peek_counters()[name] != before[name] for name in _COUNTERS[:3]):
+        raise RuntimeError("operation not permitted when stream is capturing")
+    for *_, kept in graph.calls:
+        for target in kept:
+            if target is not None:
+                target.zero_()
+
+
 _properties = SimpleNamespace(
     name="Emulated A100", total_memory=MEMORY_BYTES, major=8, minor=0, multi_processor_count=1
 )
@@ -83,6 +140,9 @@ vars(torch.cuda).update(
     mem_get_info=lambda *_args: (MEMORY_BYTES, MEMORY_BYTES),
     max_memory_allocated=lambda *_args: 0,
     memory_reserved=lambda *_args: 0,
+    memory_allocated=lambda *_args: 0,
+    CUDAGraph=_Graph,
+    graph=_capture,
     Stream=_Stream,
     Event=_Event,
     current_stream=lambda device=None: _Stream(),
