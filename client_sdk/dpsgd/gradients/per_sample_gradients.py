@@ -15,6 +15,8 @@ from typing import Any, Protocol
 import torch
 from torch import Tensor
 
+from .products import multiply_rows
+
 # A malicious server can choose weights for which the terms of a per-sample gradient nearly cancel. In float32, the sum
 # and its norm are then rounding error, which clipping does not bound. Norms are therefore floored at this fraction of
 # their upper bound, or at the square root of this fraction if they are computed from Gram matrices.
@@ -120,7 +122,7 @@ class LinearGradient:
     def weighted_sum(self, factors_B: Tensor) -> Tensor:
         grad_BTO, input_BTI, factors_B11 = self.grad_BTO, self.input_BTI, factors_B[:, None, None]
         if grad_BTO.dtype not in _HALF:
-            return (grad_BTO * factors_B11).flatten(0, 1).T @ input_BTI.flatten(0, 1)
+            return multiply_rows((grad_BTO * factors_B11).flatten(0, 1).T, input_BTI.flatten(0, 1))
         if input_BTI.shape[2] < grad_BTO.shape[2]:
             return LinearGradient(grad_BTO, input_BTI).weighted_sum(factors_B).T
         # Rounding a scaled factor would undo a cancellation that the norm has counted on, so its error is summed too.

@@ -1,4 +1,4 @@
-"""Avoid the kernels of matrix products that read a neighbour's row.
+"""Choose the kernels of matrix products, and avoid those that read a neighbour's row.
 
 With AMX, oneDNN 3.12 multiplies the start of the next row by zero in bfloat16, so that NaN spreads between examples.
 Each dtype is therefore tested once on each device. If it fails, its products are computed in a wider dtype, also in the
@@ -32,6 +32,24 @@ _IN_PLACE = frozenset({"addmm_", "baddbmm_"})
 _WITHOUT_AUTOCAST = _IN_PLACE | {"addmv", "bilinear", "mv"}
 _WIDER = {torch.bfloat16: torch.float32, torch.float16: torch.float32, torch.float32: torch.float64}
 _SIZES = ((19, 7, 5), (19, 33, 50), (67, 100, 33), (35, 130, 258))  # rows, inputs and outputs that fill no tile
+_FEWEST_PRODUCTS = 1 << 23  # for which oneDNN is faster
+
+
+def multiply_rows(rows_NI: Tensor, weight_IO: Tensor, bias_O: Tensor | None = None) -> Tensor:
+    """Return a linear layer's output, without autograd. On AMD processors, oneDNN is twice as fast as PyTorch's MKL."""
+    is_large = (
+        rows_NI.is_cpu and rows_NI.dtype == torch.float32 and len(rows_NI) * weight_IO.numel() >= _FEWEST_PRODUCTS
+    )
+    if is_large and (weight_IO.is_contiguous() or weight_IO.T.is_contiguous()) and _prefers_onednn():
+        output_NO: Tensor = torch.ops.mkldnn._linear_pointwise(rows_NI.contiguous(), weight_IO.T, None, "none", [], "")
+        return output_NO if bias_O is None else output_NO.add_(bias_O)  # the operator ignores the strides of a bias
+    return rows_NI @ weight_IO if bias_O is None else torch.addmm(bias_O, rows_NI, weight_IO)
+
+
+def _prefers_onednn() -> bool:
+    capabilities: Mapping[str, Any] = getattr(torch.cpu, "get_capabilities", dict)()  # older versions of torch lack it
+    is_amd = capabilities.get("cpu_name", "").startswith("AMD") and capabilities.get("avx512_f")
+    return bool(is_amd and torch.backends.mkldnn.enabled and hasattr(torch.ops.mkldnn, "_linear_pointwise"))
 
 
 def protect_rows(func: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:

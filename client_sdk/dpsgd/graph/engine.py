@@ -42,6 +42,7 @@ from .tracer import Recording, Tracer, list_outputs
 
 NUM_SLOT_TRIALS = 8
 NO_EXAMPLE = "no synthetic example suits the task"
+_MOST_NODES = 1 << 16  # in all graphs of a shape, roughly
 _MOST_COPIED = 1 << 16  # values of an outer tensor that a CUDA graph takes as an input, so that it may be replaced
 
 
@@ -103,16 +104,22 @@ class GraphEngine:
         self._bindings.clear()
 
     def find(self, courses: Courses, outcomes: Outcomes) -> list[ExampleGraph]:
-        """Return the graphs from the first of a shape to the one whose course begins with ``outcomes``."""
-        route, key = list[ExampleGraph](), 0
+        """Return the graphs from the first of a shape to the one whose course begins with ``outcomes``.
+
+        Return none if too many courses are as unusual, as when the code reads an ID. Only the outcomes decide that.
+        """
+        route, key, rank = list[ExampleGraph](), 0, 1.0
         while True:
             if (graph := courses.graphs.get(outcomes[:key])) is None:
                 graph = courses.graphs[outcomes[:key]] = self._discover(courses.single, outcomes[:key])
             route.append(graph)
             pairs = enumerate(zip(outcomes, graph.trace.outcomes, strict=False))
-            key = next((place + 1 for place, (wanted, found) in pairs if place >= key and wanted != found), 0)
-            if not key:
+            place = next((place for place, (wanted, found) in pairs if place >= key and wanted != found), None)
+            if place is None:
                 return route
+            rank, key = rank * (1 + place - key) * max(1, abs(outcomes[place])), place + 1
+            if rank * min(len(route[0].trace.nodes), _MOST_NODES // 16) > _MOST_NODES:
+                return []
 
     def check(self, graph: ExampleGraph, size: int) -> str:
         """Return why a graph must not run passes of ``size`` slots, or ""."""

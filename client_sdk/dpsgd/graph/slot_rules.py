@@ -17,6 +17,7 @@ from torch import Tensor
 
 from ..gradients.convolution import ConvGradient, Convolution
 from ..gradients.per_sample_gradients import EmbeddingGradient, multiply_batched
+from ..gradients.products import multiply_rows
 from ..tracing.nodes import Node, View, map_views
 
 _aten: Any = torch.ops.aten
@@ -305,10 +306,10 @@ def _map_product(call: Call) -> Step | None:
     left = left if left.shape[1:] else left.unsqueeze(0)
     right = right if right.shape[1:] else right.unsqueeze(1)
     is_layer = call.name == "addmm" and added is not None and len(added.shape) == 1 and not call.is_batched(added)
-    if is_layer and not call.is_batched(right):
-        return call.repeat({"mat1": _join(left)})
+    if is_layer and factors == [1, 1] and not call.is_batched(right):
+        return Step(multiply_rows, (_join(left), right, added))
     if not call.is_batched(right):
-        step = Step(torch.mm, (_join(left), right))
+        step = Step(multiply_rows, (_join(left), right))
     elif not call.is_batched(left):
         step = Step(lambda left, right_B: (right_B.mT @ left.mT).mT, (left, Rows(right)))
     else:

@@ -73,7 +73,9 @@ class CostMeter(MemoryMeter):
             return
         speed = 1 if self._device.type == "cpu" else _GPU_SPEED
         self.work += _PER_VALUE / speed * sum(leaf.numel() for leaf in tree_leaves(result) if isinstance(leaf, Tensor))
-        if (count_flops := flop_registry.get(func.overloadpacket)) is not None:
+        if "_linear_pointwise" in func.__name__:
+            self.work += _PER_FLOP * len(args[0]) * args[1].numel()
+        elif (count_flops := flop_registry.get(func.overloadpacket)) is not None:
             if speed > 1:
                 speed = _TENSOR_CORES if args[0].itemsize == 2 else _GPU_PRODUCTS
             self.work += _PER_FLOP / speed * count_flops(*args, **kwargs, out_val=result)

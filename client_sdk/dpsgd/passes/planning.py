@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Hashable, Iterator, Sequence
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, Protocol
@@ -17,7 +17,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from ....core.memory import is_out_of_memory
+from ....errors import FoedusError
 from ...config.devices.memory import free_bytes
 from ...training.batch_types import to_device
 from ...training.schedule import Indices
@@ -181,47 +181,53 @@ class TrialPlanner(Planner):
                 yield from self._send(route, np.array(rows), outcomes, set_aside)
 
     def _send(self, route: Route, rows: Indices, outcomes: Outcomes, set_aside: SetAside) -> Iterator[FixedPass]:
-        """Yield the passes of the graph whose course begins with ``outcomes``."""
+        """Return the passes of the graph whose course begins with ``outcomes``."""
+        graph = None
+        with _note_failure():
+            graph = self._prepare(route, rows, outcomes)
+        if graph is None:
+            set_aside(route.stack, rows.tolist())
+            return iter(())
+        return replace(route, graph=graph).fill(rows, route.plan.size)
+
+    def _prepare(self, route: Route, rows: Indices, outcomes: Outcomes) -> ExampleGraph | None:
         courses, size = route.plan.courses, route.plan.size
         assert courses is not None  # noqa: S101  (the caller has checked it)
         graphs = self.engine.find(courses, outcomes)
-        if not self.engine.bind(graphs[-1]):
+        if graphs and not self.engine.bind(graphs[-1]):
             courses.graphs.clear()
             courses.start, outcomes = (), outcomes[: route.num_known]
             graphs = self.engine.find(courses, outcomes)
-        graph = graphs[-1]
-        is_dead_end = graph.trace.obstacle and len(graph.trace.outcomes) <= len(outcomes)
-        if is_dead_end or not self.engine.bind(graph) or self.engine.check(graph, size):
-            set_aside(route.stack, rows.tolist())
-            return
-        # An operator without a rule may raise for an example of another course, so the start must avoid it.
-        may_start = not any(one.compile(size).program.looped or one.trace.obstacle for one in graphs)
+        if not graphs or (graphs[-1].trace.obstacle and len(graphs[-1].trace.outcomes) <= len(outcomes)):
+            return None
+        graph, compiled = graphs[-1], graphs[-1].compile(size)
+        if not self.engine.bind(graph) or self.engine.check(graph, size):
+            return None
+        # The start must not change where an example ends, as an obstacle or an operator that raises could.
+        others = [one.compile(size) for one in graphs]
+        may_start = not graph.trace.obstacle and all(one.obstacle == "" and not one.program.looped for one in others)
         if may_start and graph.num_examples > self.engine.find(courses, courses.start)[-1].num_examples:
             courses.start = outcomes
-        compiled = graph.compile(size)
         if compiled.classes is None:
             compiled.num_surplus += count_collisions(route.stack.draws[rows], size)
             if compiled.num_surplus >= NUM_SLOT_TRIALS:
-                with suppress(torch.OutOfMemoryError):  # the examples stay in their own slots
+                compiled.classes = np.arange(size)
+                with _note_failure():
                     compiled.classes = self.engine.find_slot_classes(graph, size)
-        yield from replace(route, graph=graph).fill(rows, size)
+        return graph
 
     def _choose_plan(self, shape: _Shape, demand: Demand) -> PassPlan:
-        try:
+        plan, is_slow, is_positive = None, True, False
+        with _note_failure() as reasons:
             (graph,) = self.engine.find(shape.courses, ())
-            plan = (
-                PassPlan(reason=graph.trace.obstacle)
-                if graph.trace.obstacle
-                else self._plan_graph(shape, graph, demand)
+            is_positive, obstacle = graph.is_positive, graph.trace.obstacle
+            plan = PassPlan(reason=obstacle) if obstacle else self._plan_graph(shape, graph, demand)
+            is_slow = bool(
+                plan.reason or (plan.courses and not graph.frozen and graph.compile(plan.size).program.looped)
             )
-        except Exception as error:
-            if not is_out_of_memory(error):
-                raise
-            release_frames(error)
-            return PassPlan(reason="a pass of several examples does not fit into memory")
-        is_slow = plan.reason or (plan.path == GRAPH and graph.compile(plan.size).program.looped and not graph.frozen)
+        plan = plan or PassPlan(reason=reasons[0])
         if is_slow and demand.fit(math.inf) > 1:
-            with self.engine.open_trial(is_positive=graph.is_positive):
+            with _note_failure(), self.engine.open_trial(is_positive=is_positive):
                 prepare = self.passes.try_batches(shape.courses.single)
                 if prepare and (size := self._choose_size(shape, BATCHED, prepare, demand)) > 1:
                     return PassPlan(BATCHED, size, reason=plan.reason)
@@ -274,6 +280,19 @@ class TrialPlanner(Planner):
             self._findings.reported.add((plan.path, plan.reason))
             log_path(plan.path, plan.reason)
         return plan
+
+
+@contextmanager
+def _note_failure() -> Iterator[list[str]]:
+    """Collect the error of a trial instead of failing the step, which would reveal the record that has caused it."""
+    reasons: list[str] = []
+    try:
+        yield reasons
+    except FoedusError:
+        raise
+    except Exception as error:  # noqa: BLE001  (the examples can still run alone)
+        release_frames(error)
+        reasons.append(f"its trial raises {type(error).__name__}: {error}")
 
 
 def _find_budget(device: torch.device, num_processes: int) -> float:

@@ -27,7 +27,6 @@ from ..gradients.products import protect_rows
 from ..gradients.provenance import Origin, Provenance, force_eager, list_inputs
 from ..loss.class_weights import ClassWeights, is_weighted_loss
 from .clipping import full_precision
-from .frozen_linear import LINEAR_FUNCTIONS, FrozenLinears
 
 _QUERIES = frozenset({"__get__", "size", "dim", "numel", "__len__", "is_floating_point", "is_contiguous", "__hash__"})
 
@@ -143,7 +142,6 @@ class Capture(TorchFunctionMode):
                     name = self._names.setdefault(id(parameter), f"{path}.{key}" if path else key)
                     self._slots.append((module._parameters, key, name))
         self._provenance = Provenance(size, constants) if size > 1 else None
-        self._frozen_linears = FrozenLinears()
         self._class_weights = ClassWeights()
         self._anchor = torch.zeros((), requires_grad=True)
         self._gradients: dict[str, list[PerSampleGradient]] = {}
@@ -189,15 +187,13 @@ class Capture(TorchFunctionMode):
             pairs = zip(inputs, origins, strict=True)
             if any(origin is Origin.SHARED and tensor.requires_grad for tensor, origin in pairs):
                 result = self._run(func, args, kwargs, inputs)
-            elif func in LINEAR_FUNCTIONS:
-                result = self._frozen_linears.run(func, args, kwargs)
         if result is None:
             result = self._protect_rows(func, args, kwargs)(*args, **kwargs)
         provenance.record(name, args, kwargs, inputs, origins, args[0] if name == "__setitem__" else result)
         return result
 
     def _differentiate(self, loss: Tensor) -> dict[str, PerSampleGradient]:
-        self.is_collecting = self._frozen_linears.is_last_backward = True
+        self.is_collecting = True
         untapped, _ = self._search([loss.grad_fn])
         names = [self._names[id(parameter)] for parameter in untapped]
         # Edges instead of tensors keep the caller's function modes active while checkpoints are recomputed.
