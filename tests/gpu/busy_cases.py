@@ -62,7 +62,7 @@ def count_step(device, name, size):
         data = Batches(records, size, collate, torch.device(place))
         method = DpSgd(model, data, compute_loss, None, terms, GraphClipper(model))
         sums.append(torch.cat([value.flatten() for value in method.sum_first_step().values()]))
-    for step in range(3):
+    for step in range(4):
         read_counters()
         with observe_passes(collisions=False, conditions=False) as passes:
             method.differentiate(step, np.arange(size))

@@ -27,7 +27,7 @@ _PATIENCE = 1  # ordinary runs before a capture, which let cuBLAS and cuDNN prep
 class _Capture:
     state: Hashable
     num_runs: int = 0
-    graph: torch.cuda.CUDAGraph | None = None
+    graph: Any = None
     inputs: Sequence[Tensor] = ()
     result: Any = None
     num_bytes: int = 0
@@ -55,19 +55,23 @@ class CudaGraphs:
             capture = self._captures[key] = _Capture(state)
         capture.num_runs += 1
         has_room = sum(one.num_bytes for one in self._captures.values()) < self.max_bytes
-        if capture.graph is None:
+        if capture.graph is not None and capture.num_runs > _PATIENCE + 2:
+            replayed: T = _replay(capture, inputs)
+            return replayed
+        try:
+            if capture.graph is not None:  # its first replay has other inputs than the capture had
+                found, expected = _replay(capture, inputs), function([tensor.clone() for tensor in inputs])
+                if not _is_close(found, expected):
+                    raise RuntimeError("a replay has not given the results of an ordinary pass")
+                return expected
             if capture.num_runs == _PATIENCE + 1 and has_room and not self._has_failed:
                 self._capture(capture, function, inputs)
-            return function(inputs)
-        torch._foreach_copy_(list(capture.inputs), inputs, non_blocking=True)
-        capture.graph.replay()  # type: ignore[no-untyped-call]
-        result: T = capture.result
-        if capture.num_runs == _PATIENCE + 2:  # the first replay
-            expected = function(inputs)
-            if not _is_close(result, expected):
-                self._give_up(RuntimeError("a replay has not given the results of an ordinary pass"))
-            return expected
-        return result
+        except Exception as error:  # noqa: BLE001  (the ordinary pass gives the same result)
+            release_frames(error)
+            self._has_failed, capture.graph, capture.result = True, None, None
+            self.clear()
+            log_event(log, "dp_sgd_cuda_graph_failed", logging.INFO, error)
+        return function(inputs)
 
     def clear(self) -> None:
         """Free the memory of all captured passes."""
@@ -81,18 +85,16 @@ class CudaGraphs:
         try:
             with torch.cuda.device(device), torch.cuda.graph(graph, pool, torch.cuda.Stream(), "thread_local"):  # type: ignore[no-untyped-call]
                 capture.result = function(static)
-        except Exception as error:  # noqa: BLE001  (the ordinary pass gives the same result)
-            torch.cuda.set_stream(stream)
-            release_frames(error)
-            self._give_up(error)
-            return
+        finally:
+            torch.cuda.set_stream(stream)  # a capture that fails leaves its own stream selected
         capture.graph, capture.inputs = graph, static
         capture.num_bytes = torch.cuda.memory_allocated(device) - before
 
-    def _give_up(self, error: Exception) -> None:
-        self._has_failed = True
-        self.clear()
-        log_event(log, "dp_sgd_cuda_graph_failed", logging.INFO, error)
+
+def _replay(capture: _Capture, inputs: list[Tensor]) -> Any:
+    torch._foreach_copy_(list(capture.inputs), inputs, non_blocking=True)
+    capture.graph.replay()
+    return capture.result
 
 
 def _is_close(found: Any, expected: Any) -> bool:

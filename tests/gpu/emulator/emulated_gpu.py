@@ -24,7 +24,7 @@ _library.emulated_recover.restype = ctypes.c_bool
 import torch  # noqa: E402
 import torch.distributed as dist  # noqa: E402
 from torch.utils._python_dispatch import TorchDispatchMode  # noqa: E402
-from torch.utils._pytree import tree_leaves  # noqa: E402
+from torch.utils._pytree import tree_leaves, tree_map_only  # noqa: E402
 
 MEMORY_BYTES = 16 << 30
 _COUNTERS = ("synchronisations", "bytes_to_host", "bytes_to_device", "kernels")
@@ -92,8 +92,8 @@ class _Graph(TorchDispatchMode):
             one if torch.is_tensor(one) and one.untyped_storage()._cdata not in given else None
             for one in tree_leaves(result)
         ]
-        if func._schema.is_mutable or any(one is not None for one in new):
-            self.calls.append((func, args, kwargs or {}, new))
+        if (func._schema.is_mutable and torch.Tag.inplace_view not in func.tags) or any(one is not None for one in new):
+            self.calls.append((func, *tree_map_only(torch.Tensor, torch.detach, (args, kwargs or {}, new))))
         return result
 
     def pool(self):
