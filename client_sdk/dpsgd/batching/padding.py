@@ -20,6 +20,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from ...task import no_check
+from ...training.attention_masks import keep_attention_masks
 from ...training.batch_types import batch_leaves, map_batch
 from ...training.loading import CPU, Batches
 from ...training.rng import seed_everything
@@ -27,6 +28,7 @@ from ..checks.digests import UncacheableError, describe_settings, hash_batch, ha
 from ..checks.passes import open_passes
 from ..checks.probe import randomize
 from ..gradients.model_state import ModelState
+from ..graph.tracer import Tracer
 from ..loading.failures import release_frames
 from ..loading.outline import Outline
 from ..loading.stacks import list_stackable
@@ -145,8 +147,9 @@ class Padding:
         return None
 
     def _keeps_gradients(self, outline: Outline, pads: list[_Pad]) -> bool:
-        """Return whether padded examples of different lengths have one shape, and the gradients that they had."""
+        """Return whether padded examples of different lengths share a graph, and have the gradients that they had."""
         passes, singles = open_passes(Runner(self._model), self._losses, replace(self._data, check=no_check)), []
+        has_gradient = False
         for lengths, sign in _TRIALS:
             for is_wide in (True, False):
                 load = partial(self._collate, partial(_synthesize, outline, lengths, sign, is_wide=is_wide))
@@ -156,7 +159,15 @@ class Padding:
             found = passes.run(lambda: _pad(load(), pads), exact=True).sketch  # noqa: B023
             if expected is None or found is None or (found - expected).norm() > _TOLERANCE * expected.norm():
                 return False
-        return len(list_stackable(singles)) == 1
+            has_gradient |= bool(expected.any())
+        if not has_gradient or len(list_stackable(singles)) > 1:
+            return False
+        tracer, traces = Tracer(self._model, self._data.device), []
+        for single in singles[:2]:
+            with keep_attention_masks(anywhere=True):
+                traces.append(tracer.trace(partial(self._losses, self._model, size=1), single, 0, ()).trace)
+            passes.state.restore()
+        return not traces[0].obstacle and traces[0].outcomes == traces[1].outcomes
 
     def _collate(self, *makers: Callable[[], Any]) -> Any:
         seed_everything(0, CPU)

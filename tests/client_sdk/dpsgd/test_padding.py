@@ -122,7 +122,7 @@ SEE_PADDING = {
     "length feature with a zero weight": lambda m, x, n: masked_mean(m, x, n) + m.by_length[0] * x.shape[1],
     "parity of the length": lambda m, x, n: masked_mean(m, x, n) + x.shape[1] % 2,
     "convolution at the edge": lambda m, x, n: masked_mean(m, m.convolution(x.sigmoid().mT).mT, n),
-    "unpacked, which divides a group by length": lambda m, x, n: pad_packed_sequence(pack(m, x, n)[0])[0].mean(0),
+    "unpacked, which needs a graph for each length": lambda m, x, n: pad_packed_sequence(pack(m, x, n)[0])[0].mean(0),
 }
 
 
@@ -133,7 +133,16 @@ def test_sequences_share_a_few_passes_if_the_model_ignores_padding(name):
 
 @pytest.mark.parametrize("name", SEE_PADDING)
 def test_a_model_that_sees_padding_keeps_its_gradients(name):
-    assert [shape[1] for shape in compare(Network(), classify(SEE_PADDING[name]), draw_series())] == LENGTHS
+    shapes = compare(Network(), classify(SEE_PADDING[name]), draw_series())
+    tries = 1 + name.startswith("unpacked")  # the first graph of each shape has a synthetic length
+    assert [shape[1] for shape in shapes] == LENGTHS * tries
+
+
+def test_a_trial_without_any_gradient_permits_no_padding():
+    def loss(model, batch):
+        return (model.head(batch[0].mean(1)).square().sum() * batch[0].abs().max().gt(50)).sum()
+
+    assert [shape[1] for shape in compare(Network(), loss, [(100 * x, y) for x, y in draw_series()])] == LENGTHS
 
 
 @pytest.mark.parametrize("threshold", [18, 22])
@@ -307,7 +316,7 @@ def test_example_losses_never_get_rows_of_different_lengths(in_graph):
         if get_recorder() is not None and in_graph == "raises":
             raise RuntimeError("this loss has to take the batched path")
         features = masked_mean(model, x, lengths) * (lengths / lengths.max())[:, None]
-        features = x[:, :3].median(1).values + features  # it has no rule for slots
+        features = features.index_fill(1, lengths[:1] // 64, 0.0)  # it has no rule for slots
         return F.cross_entropy(model.head(features), labels, reduction="none")
 
     shapes = compare(Network(), each, draw_series([9, 9, 15]), is_batched=True)
@@ -325,16 +334,16 @@ def test_each_replica_pads_its_own_examples():
     torch.testing.assert_close(total, sum_with_pytorch(model, loss, records), atol=1e-5, rtol=0)
 
 
-def test_a_shape_with_much_work_costs_one_trial_and_has_no_empty_slots():
+def test_a_shape_with_much_work_is_not_checked_and_has_no_empty_slots():
     calls, wide = [], torch.randn(3, 1 << 13, generator=torch.Generator().manual_seed(0))
 
     def features(model, x, lengths):
-        calls.append(get_recorder())
+        calls.append(get_recorder() is not None)
         return masked_mean(model, (x @ wide).tanh() @ wide.T / 1e4, lengths)
 
     records = draw_series([600] * 3)
     run_step(Network(), classify(features), records)
-    assert calls == [None] * (1 + 2 * len(records))
+    assert calls == [True] * 3 + [False] * 2 * len(records)
 
 
 def test_nothing_is_padded_if_the_policy_requires_one_example_at_a_time():
@@ -369,7 +378,7 @@ def test_workers_load_examples_whose_class_cannot_be_pickled():
     [
         (masked_mean, range(9, 49), None),
         (SEE_PADDING["mean without a mask"], range(9, 49), "so a pass has only 1.0 on average, and each example takes"),
-        (lambda _, x, _n: x.median(1).values, [16] * 40, "median runs once per example, and its forward pass takes"),
+        (lambda _, x, n: x[:, 0].index_fill(1, n % 3, 0.0), [16] * 40, "index_fill runs once per example, and its"),
     ],
 )
 def test_what_runs_per_example_is_named_once_with_its_cost(features, lengths, reason, caplog):
