@@ -11,6 +11,7 @@ import math
 import sys
 from bisect import bisect_left
 from dataclasses import dataclass, field, replace
+from functools import partial
 from itertools import islice
 from typing import Any
 
@@ -78,6 +79,7 @@ class BatchSearch:
     optimizer_bytes: int = 0
     size: int | None = None
     _clipper: Clipper = field(init=False)
+    _forward_bytes: int = field(init=False, default=1)
     _may_be_killed: bool = field(init=False, default=False)
 
     def run(self, single: Any) -> None:
@@ -118,7 +120,7 @@ class BatchSearch:
         if self.runner.is_sharded and self.losses.example_losses is not None:
             size = self._grow(single, limit, first, first + share * max(0, spare), free)
         else:  # the planner measures each shape's passes, so this only limits the examples that are loaded together
-            size = self._agree(1 + share * max(0, spare) / max(first - self._count_gradient_bytes(), first / 8), limit)
+            size = self._agree(1 + share * max(0, spare) / self._forward_bytes, limit)
         self.size = size if 1 < limit > size else None
 
     def _grow(self, single: Any, limit: int, peak: float, budget: float, free: float) -> int:
@@ -156,7 +158,7 @@ class BatchSearch:
         try:
             _reserved = torch.empty(self._count_state_bytes(), dtype=torch.uint8, device=device)
             with runner.context(0, device), torch.enable_grad(), MemoryMeter(device) as meter:
-                self._clip(single, size)
+                self._clipper(partial(self._forward, single, size, meter), size, ClipBound(1.0))
             peak = max(1, meter.peak_bytes)
         except Exception as error:  # the clipping probe diagnoses tasks that cannot be batched
             if is_out_of_memory(error):
@@ -168,10 +170,10 @@ class BatchSearch:
             return math.inf
         return None if runner.any(peak is None) else peak
 
-    def _clip(self, single: Any, size: int) -> None:
-        runner, losses, device = self.runner, self.losses, self.data.device
-        batch = to_device(stack_copies([single] * size), device)
-        self._clipper(lambda: runner.forward(losses, batch, size), size, ClipBound(1.0))
+    def _forward(self, single: Any, size: int, meter: MemoryMeter) -> Tensor:
+        losses = self.runner.forward(self.losses, to_device(stack_copies([single] * size), self.data.device), size)
+        self._forward_bytes = max(1, meter.peak_bytes)
+        return losses
 
     def _list_larger(self, single: Any) -> list[int]:
         """Return the indices of those of a few examples that are larger than ``single``, the largest first."""
