@@ -239,8 +239,18 @@ class TrialPlanner(Planner):
         size = self._choose_size(shape, GRAPH, partial(self.engine.prepare_trial, graph), demand)
         if size == 1 and graph.frozen is None:
             return PassPlan(reason="" if shape.costs.get((GRAPH, 2), True) else self.engine.check(graph, 2))
+        while size > 2 and not self._fits(graph, size):
+            size = max(2, size // 2)
         obstacle = self.engine.check(graph, size)
         return PassPlan(reason=obstacle) if obstacle else PassPlan(GRAPH, size, shape.courses)
+
+    def _fits(self, graph: ExampleGraph, size: int) -> bool:
+        try:
+            self.engine.check(graph, size)
+        except Exception as error:  # noqa: BLE001  (a check raises only if it runs out of memory)
+            release_frames(error)
+            return False
+        return True
 
     def _choose_size(self, shape: _Shape, path: str, prepare: Prepare, demand: Demand) -> int:
         """Return the cheapest size that fits. Part of a pass's memory, such as autocast's weights, does not grow."""
@@ -250,12 +260,16 @@ class TrialPlanner(Planner):
                 shape.costs[path, size] = self._measure(path, partial(prepare, size))
             return shape.costs[path, size]
 
-        budget, pair = self._findings.budget, measure(2) if demand.fit(math.inf) > 1 else None
-        if pair is None or pair.peak_bytes > budget:
+        def is_too_large(cost: CostMeter, size: int) -> bool:
+            is_light = cost.calls + cost.weights >= _LEAST_OVERHEAD * cost.work / size
+            return cost.peak_bytes > budget or not (is_light or demand.has_one_shape)
+
+        budget = self._findings.budget
+        if demand.fit(math.inf) == 1 or (path == GRAPH and (alone := measure(1)) and is_too_large(alone, 1)):
+            return 1  # Linux would kill a process whose trial of two examples exhausts the memory
+        if (pair := measure(2)) is None or is_too_large(pair, 2):
             return 1
         ratio = (pair.calls + pair.weights) / max(1, pair.work / 2)
-        if not demand.has_one_shape and ratio < _LEAST_OVERHEAD:
-            return 1
         size = demand.choose_size(ratio, math.inf, self.passes.device.type)
         if size * pair.peak_bytes / 2 <= budget:
             return size

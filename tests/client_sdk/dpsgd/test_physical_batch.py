@@ -73,7 +73,7 @@ def list_sizes(passes):
 
 
 @pytest.mark.parametrize(
-    ("room", "at_once", "sizes"), [(1000, None, (8, 16)), (1000, 5, (5,)), (7, 8, (2,)), (2, None, (1,))]
+    ("room", "at_once", "sizes"), [(1000, None, (8, 16)), (1000, 5, (4, 5)), (7, 8, (2,)), (2, None, (1,))]
 )
 def test_passes_suit_the_device_and_the_sites_limit(room, at_once, sizes):
     task = Device(room).make_task(examples_at_once=at_once)
@@ -117,7 +117,16 @@ def test_no_pass_exceeds_the_hosts_memory_although_the_first_record_is_short(set
     records.rows[1:] = [(x.repeat(5, 1), *rest) for x, *rest in records.rows[1:]]
     device = Device()
     assert_sums_match(device.make_task(records))
-    assert 20 <= max(device.tokens) <= 60
+    assert 10 <= max(device.tokens) <= 60
+
+
+def test_no_trial_of_two_examples_exceeds_the_hosts_memory(set_free):
+    set_free(60 * MB)
+    records = Records()
+    records.rows = [(x.repeat(20, 1), *rest) for x, *rest in records.rows]
+    device = Device()
+    assert_sums_match(device.make_task(records))
+    assert max(device.tokens) == 40
 
 
 def test_the_encoder_cache_keeps_its_room(set_free):
