@@ -228,10 +228,14 @@ def _fill(place: _Placement, device: torch.device, value: Any) -> Tensor:
 
 
 def _loop(name: str, func: Any, size: int, device: torch.device, /, *args: Any, **kwargs: Any) -> list[Tensor | None]:
+    is_copied = func.namespace != "aten" and not func._schema.is_mutable  # it could address the other slots' memory
+
     def select(slot: int, value: Any) -> Any:
         if isinstance(value, (list, tuple)):
             return [select(slot, one) for one in value]
-        return value[slot] if isinstance(value, Tensor) else value
+        if not isinstance(value, Tensor):
+            return value
+        return value[slot].clone() if is_copied and value.stride(0) else value[slot]
 
     with time_loop(name), check_indices(device):  # a custom operator may call others
         results = [func(*select(s, args), **{k: select(s, v) for k, v in kwargs.items()}) for s in range(size)]

@@ -265,6 +265,15 @@ def test_a_call_for_one_example_cannot_reach_the_memory_of_others():
     assert compare_with_loop(lambda _, x, _index: read_storage(x)) == 1
 
 
+@torch.library.custom_op("foedus_tests::read_start", mutates_args=())
+def read_start(x: torch.Tensor) -> torch.Tensor:
+    return x.as_strided(x.shape, x.stride(), 0).clone()
+
+
+def test_a_custom_operator_cannot_reach_the_memory_of_others():
+    assert compare_with_loop(lambda _, x, _index: read_start(x)) == 1
+
+
 def align(model, x, index):
     """Scale the series by the CTC loss of its index among four classes. The second target is padding."""
     scores = model.first(x).reshape(2, 1, 4).log_softmax(2).repeat(2, 1, 1)
