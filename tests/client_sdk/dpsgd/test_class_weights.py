@@ -261,7 +261,7 @@ def test_a_cached_encoder_keeps_the_weights(logged):
 
     task, records = make_task(weighted, model=model), draw_records()
     assert_close(clipped_sum(task, records), reference(task, records, weigh_mean))
-    assert logged("dp_sgd_encoders_cached")[0]["modules"] != "none"
+    assert logged("dp_sgd_encoders_cached")[0]["operators"] > 0
 
 
 def test_the_statistics_carry_the_mean_share_within_their_bound():

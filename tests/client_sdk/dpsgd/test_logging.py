@@ -7,6 +7,7 @@ from foedus.client_sdk.dpsgd.checks.validation import choose_path
 from foedus.client_sdk.dpsgd.loading.sampling import GRAPH, LOOP
 from foedus.client_sdk.dpsgd.loss.losses import Losses
 from foedus.client_sdk.dpsgd.step import DpSgd
+from foedus.client_sdk.dpsgd.tracing.recording import get_recorder
 from foedus.client_sdk.task import DpSgdParameters
 from foedus.client_sdk.tasks.torch_evaluation import Evaluator
 from foedus.client_sdk.training.loading import CPU, Batches
@@ -101,7 +102,7 @@ def test_two_logs_keep_the_same_length():
     assert len(log["labels"]) == len(log["losses"]) > 0
 
 
-def test_the_latest_values_stay_on_the_fast_path_and_belong_to_one_example():
+def test_a_loss_that_keeps_only_its_latest_values_stays_on_the_fast_path():
     def note(log, loss, out, y):
         log.update(loss=loss, out=out.data, y=y, norm=MODEL.weight.norm().detach())
         assert not torch.isnan(loss).item()
@@ -109,14 +110,27 @@ def test_the_latest_values_stay_on_the_fast_path_and_belong_to_one_example():
     latest = {}
     loss = make_loss(note, latest)
     path = choose(loss)
-    assert path.name == GRAPH
     with observe_passes(collisions=False) as passes:
-        sum_clipped(loss, path, {})
+        found = sum_clipped(loss, path, {})
     assert passes.paths == {GRAPH}
-    (row,) = torch.isclose(OUTPUTS, latest["out"], atol=1e-6).all(1).nonzero()[:, 0].tolist()
-    assert latest["y"].tolist() == [LABELS[row]]
-    assert latest["loss"].item() == pytest.approx(LOSSES[row].item(), rel=1e-5)
-    assert latest["norm"].item() == pytest.approx(MODEL.weight.norm().item())
+    torch.testing.assert_close(found, sum_clipped(make_loss(lambda *_: None, None), path, {}))
+
+
+def test_a_graph_is_traced_and_checked_without_a_record_or_a_trained_weight():
+    def trace(scale):
+        seen, model = [], nn.Linear(4, 3)
+
+        def loss(model, batch):
+            if get_recorder().expected is None:  # a repeated trace computes nothing
+                with torch._C.DisableTorchFunction(), torch._C._DisableTorchDispatch():
+                    seen.append([one.tolist() for one in (*batch, model.weight)])
+            return cross_entropy(model(batch[0]), batch[1])
+
+        data = Batches([(scale * x, (y + scale) % 3) for x, y in DATA.examples], COUNT, default_collate, CPU)
+        assert find_plan(model, data, Losses(loss, None)).path == GRAPH
+        return seen
+
+    assert trace(1) == trace(2) != []
 
 
 @pytest.mark.parametrize("keep", [torch.Tensor.detach, torch.Tensor.item], ids=["tensor", "number"])

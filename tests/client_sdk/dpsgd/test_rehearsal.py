@@ -125,7 +125,7 @@ def test_the_servers_weights_cannot_fail_a_round_by_the_length_of_a_record(lengt
     assert task.train_privately(module_to_model(crafted, task.layout()), JOB).num_steps == 2
 
 
-def test_a_later_round_costs_one_synthetic_example_and_a_trace_for_each_step():
+def test_a_later_round_costs_one_synthetic_example_and_one_trace():
     calls = []
 
     def losses(model, batch):
@@ -136,7 +136,7 @@ def test_a_later_round_costs_one_synthetic_example_and_a_trace_for_each_step():
     task.train_privately(task.initial(0), JOB)
     calls.clear()
     task.train_privately(task.initial(0), replace(JOB, round=2))
-    assert calls == [True, True, False]
+    assert calls == [True, False, False]  # the second step only compares the calls
 
 
 @dataclass

@@ -7,7 +7,7 @@ import bad_values
 import pytest
 import torch
 from foedus.client_sdk.cluster.model.blocks import infer_blocks
-from foedus.client_sdk.dpsgd.gradients.bounds_check import BoundsCheck
+from foedus.client_sdk.dpsgd.gradients.bounds_check import BoundsCheck, OutOfRange
 from foedus.client_sdk.dpsgd.paths import index_bounds
 from observed_passes import observe_passes
 from torch._subclasses.fake_tensor import FakeTensorMode
@@ -116,6 +116,25 @@ def test_no_kernel_of_a_private_release_gets_a_bad_value(as_on_a_gpu, fault, pat
     with Kernels() as kernels:
         found = bad_values.release("cpu", fault, path)
     assert not kernels.failed
+    bad_values.compare(found, expected)
+
+
+@torch.library.custom_op("foedus_tests::look_up", mutates_args=())
+def look_up(indices: torch.Tensor) -> torch.Tensor:
+    return functional.embedding(indices, TABLE).sum(1)
+
+
+def test_no_kernel_in_a_custom_operator_of_a_graph_gets_a_bad_value(as_on_a_gpu):
+    def loss(model, batch):
+        return plain.loss(model, (*batch[:2], 0 * batch[2])) * look_up(batch[2]).sum()
+
+    plain = bad_values.make_task("cpu", "label", "graph")
+    expected = bad_values.release_task(replace(plain, loss=loss))
+    as_on_a_gpu()
+    with Kernels() as kernels, observe_passes() as passes:
+        found = bad_values.release_task(replace(plain, loss=loss))
+    assert not kernels.failed
+    assert any(one.error is OutOfRange and one.path == "graph" for one in passes)
     bad_values.compare(found, expected)
 
 
