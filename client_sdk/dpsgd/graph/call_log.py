@@ -30,7 +30,7 @@ class _End(BaseException):
 
 
 class CallLog(TorchFunctionMode):
-    """The calls of one loss, with their arguments and results. In a comparison, its tensors have no values."""
+    """The calls of one loss, with their arguments and results. In a comparison, its tensors are zeros."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -94,7 +94,7 @@ class CallLog(TorchFunctionMode):
             if id(leaf) not in self._numbers:
                 self._numbers[id(leaf)] = len(self._own)
                 self._own.append(leaf)
-                self._stand_ins.append(torch.empty(leaf.shape, dtype=leaf.dtype, device="meta"))
+                self._stand_ins.append(torch.zeros((), dtype=leaf.dtype).expand(leaf.shape))
             return self._stand_ins[self._numbers[id(leaf)]]
 
         with torch._C.DisableTorchFunction(), torch._C._DisableTorchDispatch():

@@ -11,7 +11,7 @@ import math
 import weakref
 from collections.abc import Callable, Hashable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, NamedTuple, Protocol
 
@@ -193,17 +193,24 @@ class GraphEngine:
         """Update a graph's real numbers and return its outer tensors, unless its operators have changed."""
         expected, calls = graph.trace, CallLog()
         self._traces.pop(graph, None)
+        if expected.obstacle and not expected.outcomes:  # all examples run alone
+            return {}
         state = self._traced.save_state() if expected.writes_state else None
-        recording = self._trace(graph.single, 0, expected.outcomes, state, expected, calls.record)
+        recording = replace(self._trace(graph.single, 0, expected.outcomes, state, expected, calls.record), values=None)
         trace = recording.trace
+        if not expected.obstacle and _clear_kept(recording.storages):
+            self._trace(graph.single, 0, expected.outcomes, state)  # it replaces the latest values, but not a log
+            if _is_any_alive(recording.storages):
+                return None
         if expected.obstacle:  # only its conditions count
             return recording.outer if trace.conditions[: len(expected.conditions)] == expected.conditions else None
         if trace.obstacle or not (trace.forward or _has_same_end(recording, graph)):
             return None
         if not trace.forward:
             expected.numbers = trace.numbers
-        if expected.forward and not (expected.writes_state or trace.reads_state):  # the calls then tell the rest
-            self._traces[graph] = calls, recording.outer
+        logged = {one() for one in recording.trained} - {None, *(one() for one in recording.storages)}  # as a penalty
+        if expected.forward and not (expected.writes_state or trace.reads_state or logged):
+            self._traces[graph] = calls, recording.outer  # the calls then tell the rest
         return recording.outer
 
     def _launch(
@@ -338,6 +345,11 @@ class GraphEngine:
                 saved.verify()
             finally:
                 saved.restore()
+
+
+def _clear_kept(storages: Sequence[weakref.ref[torch.UntypedStorage]]) -> bool:
+    """Zero the memory that the task has kept from a trace without values, and return whether there was any."""
+    return bool([storage.fill_(0) for reference in storages if (storage := reference()) is not None])
 
 
 def _is_any_alive(storages: Sequence[weakref.ref[torch.UntypedStorage]]) -> bool:

@@ -46,6 +46,7 @@ class Recording:
     outer: Outer
     values: Any
     storages: list[weakref.ref[torch.UntypedStorage]]
+    trained: list[weakref.ref[torch.UntypedStorage]]  # the memory of what follows from trainable weights
 
     def describe(self) -> object:
         """Return a value that is equal for traces that compute the same function of the example and the model."""
@@ -99,7 +100,9 @@ class Tracer:
         if generators and generators != read_python_generators():
             trace.obstacle = "the model or the loss draws from random or numpy.random instead of torch"
             trace.conditions.clear()
-        return Recording(trace, recorder.outer, values, recorder.list_example_storages())
+        return Recording(
+            trace, recorder.outer, values, recorder.list_storages(EXAMPLE), recorder.list_storages(TRAINED)
+        )
 
     def _run(self, function: Callable[[Any], Any], recorder: Recorder, single: Any, seed_1: Tensor) -> Any:
         with ExitStack() as stack:

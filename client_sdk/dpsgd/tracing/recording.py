@@ -103,8 +103,7 @@ class Recorder(TorchDispatchMode):
     Args:
         sources: The sources of the model's tensors, by the ID of their storage.
         outcomes: The answers to the first reads.
-        expected: An earlier trace. The pass then ends if it departs from that, and computes nothing from the example
-            or the weights.
+        expected: An earlier trace. The pass then ends if it departs from that, and computes nothing from the example.
 
     Attributes:
         outer: The outer tensors that the pass has used.
@@ -150,9 +149,9 @@ class Recorder(TorchDispatchMode):
         memory = self._find_memory(tensor)
         return memory.sources if memory else self._sources.get(tensor.untyped_storage()._cdata, OTHER)
 
-    def list_example_storages(self) -> list[weakref.ref[torch.UntypedStorage]]:
-        """Return references to the memory that has held the example's values."""
-        return [memory.storage for memory in self._memories.values() if memory.sources & EXAMPLE]
+    def list_storages(self, sources: int) -> list[weakref.ref[torch.UntypedStorage]]:
+        """Return references to the memory that has held results of some sources."""
+        return [memory.storage for memory in self._memories.values() if memory.sources & sources]
 
     def remember(self, purpose: str, tensor: Tensor, compute: Callable[[], Any]) -> Any:
         """Return ``compute()``, or its earlier result if the tensor is unchanged."""
@@ -221,11 +220,7 @@ class Recorder(TorchDispatchMode):
     def run(self, func: Any, args: Any, kwargs: dict[str, Any], written: Sequence[Tensor] = ()) -> Any:
         """Call a function as one node."""
         for tensor in written:
-            if self._find_memory(tensor) is None:
-                if self._join_sources([*args, *kwargs.values()]) & EXAMPLE:
-                    self.refuse("the model or the loss writes an example's values to a buffer or a log")
-                self._copy_outer(tensor, self.find_sources(tensor))
-                self.trace.writes_state = True
+            self._prepare_write(tensor, [*args, *kwargs.values()])
         self._joined = 0
         named = {key: self.describe(value) for key, value in kwargs.items()}
         described = args if "pow" in func.__name__ and type(args[-1]) is float else ()  # its kernel depends on it
@@ -243,8 +238,15 @@ class Recorder(TorchDispatchMode):
         self._append(Node(func, node.args, named, views, tuple([memory.buffer for memory in memories])))
         return result
 
+    def _prepare_write(self, tensor: Tensor, operands: Sequence[Any]) -> None:
+        if self._find_memory(tensor) is None:
+            if self._join_sources(operands) & EXAMPLE:
+                self.refuse("the model or the loss writes an example's values to a buffer or a log")
+            self._copy_outer(tensor, self.find_sources(tensor))
+            self.trace.writes_state = True
+
     def _compute(self, node: Node, args: Any, kwargs: dict[str, Any], written: Sequence[Tensor], sources: int) -> Any:
-        if self.expected is not None and sources & (EXAMPLE | WEIGHTS):
+        if self.expected is not None and sources & EXAMPLE:
             earlier = self._find_expected()
             if node[:3] != earlier[:3]:
                 self.refuse("the task's code has changed")

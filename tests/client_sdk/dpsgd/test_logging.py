@@ -6,6 +6,7 @@ from foedus import TorchTask
 from foedus.client_sdk.dpsgd.checks.validation import choose_path
 from foedus.client_sdk.dpsgd.loading.sampling import GRAPH, LOOP
 from foedus.client_sdk.dpsgd.loss.losses import Losses
+from foedus.client_sdk.dpsgd.paths.clipper import GraphClipper
 from foedus.client_sdk.dpsgd.step import DpSgd
 from foedus.client_sdk.dpsgd.tracing.recording import get_recorder
 from foedus.client_sdk.task import DpSgdParameters
@@ -90,6 +91,31 @@ def test_private_evaluation_logs_each_example_once(name):
         results = Evaluator.for_task(task).evaluate_separately(MODEL, DATA, plans=plans)
         assert [result["loss"] for result in results] == pytest.approx(LOSSES.tolist(), rel=1e-5)
     assert read_sum(log) == pytest.approx(float(expected), rel=1e-5)
+
+
+def test_a_log_that_starts_in_a_later_round_gets_each_example():
+    log, plans, is_verbose = [], {}, False
+    loss = make_loss(lambda log, loss, *_: is_verbose and log.append(loss.detach()), log)
+    path = choose(loss)
+    expected = sum_clipped(loss, path, plans)
+    is_verbose = True
+    for _ in range(2):
+        log.clear()
+        torch.testing.assert_close(sum_clipped(loss, path, plans), expected)
+        assert all(0 <= one < 10 for one in log)
+    assert read_sum(log) == pytest.approx(float(LOSSES.sum()), rel=1e-5)
+
+
+def test_a_log_of_the_weights_gets_their_value_in_each_step():
+    log, model = [], nn.Linear(4, 3)
+    loss = make_loss(lambda log, *_: log.append(model.weight.norm().detach()), log)
+    terms = DpSgdParameters(ExamplePrivacy(noise_multiplier=1.0), COUNT, COUNT, 1, 1.0)
+    step = DpSgd(model, DATA, loss, None, terms, GraphClipper(model))
+    for _ in range(3):
+        model.weight.data *= 2
+        with observe_passes() as passes:
+            step.sum_first_step()
+        assert (passes.paths, log[-1]) == ({GRAPH}, model.weight.norm())
 
 
 def test_two_logs_keep_the_same_length():
