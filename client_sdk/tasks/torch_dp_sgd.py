@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, replace
 from functools import cache, partial
 from typing import TYPE_CHECKING
@@ -93,13 +93,13 @@ class TaskDpSgd:
 
     def borrow_module(self, model: Model, job: TrainingJob | None) -> AbstractContextManager[tuple[nn.Module, bytes]]:
         """Load a module for one round, or without a ``job`` for an evaluation. See ``ModuleKeeper``."""
-        task, is_alone = self.task, get_data_rules().one_example_at_a_time
+        task, store = self.task, self.task._cached.encoder_outputs
         if job and (job.run != task._cached.run or job.round == 1):  # a script may give all its runs the same name
             self.begin_run(job.run)
-        store, may_keep = task._cached.encoder_outputs, job is not None and not is_alone
-        if is_alone:
+        if get_data_rules().one_example_at_a_time:
             task._keeper.release(store)
-        return task._keeper.borrow(store, model, task.load_module, may_keep=may_keep)
+            return nullcontext((task.load_module(model), b""))
+        return task._keeper.borrow(store, model, task.load_module, may_keep=job is not None)
 
     def begin_run(self, run: str) -> None:
         """Forget the last run's module, clipping path and padding, since the task may read changed settings."""
