@@ -16,6 +16,7 @@ from torch import Tensor
 # The sources of a buffer's values, as bits. ``STATE`` is a buffer of the model, and ``OTHER`` any other outer tensor.
 EXAMPLE, RANDOM, TRAINED, FROZEN, STATE, OTHER = (1 << bit for bit in range(6))
 WEIGHTS = TRAINED | FROZEN
+_NEARBY = 32  # nodes
 
 
 class View(NamedTuple):
@@ -185,7 +186,7 @@ def spread_sources(nodes: Sequence[Node], sources: dict[int, int]) -> dict[int, 
 def merge_repeats(nodes: Sequence[Node]) -> tuple[list[Node], Callable[[View], View]]:
     """Drop calls that repeat an earlier one, as autocast's casts do. Also return the function that updates a view."""
     written = {buffer for node in nodes for buffer in node.writes}
-    kept, earlier, renamed = [], dict[str, Node](), dict[int, int]()
+    kept, earlier, renamed = list[Node](), dict[str, tuple[int, Node]](), dict[int, int]()
 
     def rename(view: View) -> View:
         return view._replace(buffer=renamed[view.buffer]) if view.buffer in renamed else view
@@ -194,7 +195,11 @@ def merge_repeats(nodes: Sequence[Node]) -> tuple[list[Node], Callable[[View], V
         node = node._replace(args=map_views(rename, node.args), kwargs=map_views(rename, node.kwargs))
         first = node
         if node.name and written.isdisjoint([*node.list_targets(), *(one.buffer for one in node.list_operands())]):
-            first = earlier.setdefault(repr(node[:3]), node)
+            place, first = earlier.setdefault(repr(node[:3]), (len(kept), node))
+            if len(kept) - place > _NEARBY and any(
+                view and view.count_spanned() > 1 << 12 for view in node.results or ()
+            ):
+                first = node  # activation checkpointing repeats it to save memory
         if first is node:
             kept.append(node)
         else:
