@@ -19,8 +19,9 @@ from torch import Tensor, nn
 from torch.distributed.fsdp import FSDPModule
 from torch.distributed.tensor import DTensor, Replicate, Shard
 
+from ...dpsgd.gradients.factored import EmbeddingGradient
 from ...dpsgd.gradients.layer_rules import WeightRule
-from ...dpsgd.gradients.per_sample_gradients import EmbeddingGradient, PerSampleGradient, ZeroGradient, upcast_half
+from ...dpsgd.gradients.per_sample_gradients import PerSampleGradient, ZeroGradient, upcast_half
 from ...dpsgd.loss.class_weights import WEIGHTING
 from ...dpsgd.paths.clipper import trainable_parameters
 from ...dpsgd.paths.clipping import ClipBound, ClippedSums, clip_and_sum

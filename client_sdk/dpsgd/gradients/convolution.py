@@ -14,18 +14,8 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
-from .per_sample_gradients import (
-    NORM_FLOOR,
-    DenseGradient,
-    LinearGradient,
-    PerSampleGradient,
-    compute_gram_norms,
-    factor_linear,
-    keep_rows,
-    multiply_batched,
-    squared_norm_bound,
-    upcast_half,
-)
+from .factored import NORM_FLOOR, LinearGradient, compute_gram_norms, factor_linear, squared_norm_bound
+from .per_sample_gradients import DenseGradient, PerSampleGradient, keep_rows, multiply_batched, upcast_half
 
 # Patch values in memory at a time: few enough for a CPU's cache, and enough to occupy a GPU.
 _CPU_CHUNK, _GPU_CHUNK = 1 << 18, 1 << 26

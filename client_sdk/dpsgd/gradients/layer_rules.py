@@ -20,8 +20,9 @@ from torch.nn.modules.batchnorm import _BatchNorm
 
 from ....errors import ConfigError
 from .convolution import Convolution, kernel_gradient
+from .factored import EmbeddingGradient, linear_gradient
 from .model_state import has_statistics
-from .per_sample_gradients import DenseGradient, EmbeddingGradient, PerSampleGradient, linear_gradient
+from .per_sample_gradients import DenseGradient, PerSampleGradient
 
 Splits = Mapping[int, tuple[int | None, int | None]]
 

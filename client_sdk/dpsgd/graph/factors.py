@@ -13,7 +13,8 @@ import torch
 from torch import Tensor
 
 from ..gradients.convolution import Convolution, factor_kernel
-from ..gradients.per_sample_gradients import DenseGradient, PerSampleGradient, factor_linear, sum_gradients, upcast_half
+from ..gradients.factored import factor_linear, sum_gradients
+from ..gradients.per_sample_gradients import DenseGradient, PerSampleGradient, upcast_half
 from ..tracing.nodes import Node, View
 from .slot_rules import read_embedding
 

@@ -16,7 +16,8 @@ import torch
 from torch import Tensor
 
 from ..gradients.convolution import ConvGradient, Convolution
-from ..gradients.per_sample_gradients import EmbeddingGradient, multiply_batched
+from ..gradients.factored import EmbeddingGradient
+from ..gradients.per_sample_gradients import multiply_batched
 from ..gradients.products import multiply_rows
 from ..tracing.nodes import Node, View, map_views
 

@@ -20,9 +20,10 @@ from torch.overrides import TorchFunctionMode
 from ....errors import ConfigError
 from ...training.batch_types import remove_subclass
 from ..gradients.ctc_targets import CTC_LOSSES, check_ctc_targets
+from ..gradients.factored import sum_gradients
 from ..gradients.fallback import Fallback, is_checkpointed
 from ..gradients.layer_rules import LayerCall, WeightRule, match_rules, validate_norm_layers
-from ..gradients.per_sample_gradients import DenseGradient, PerSampleGradient, sum_gradients, upcast_half
+from ..gradients.per_sample_gradients import DenseGradient, PerSampleGradient, upcast_half
 from ..gradients.products import protect_rows
 from ..gradients.provenance import Origin, Provenance, force_eager, list_inputs
 from ..loss.class_weights import ClassWeights, is_weighted_loss

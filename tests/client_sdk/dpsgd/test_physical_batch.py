@@ -11,7 +11,7 @@ from breaking_task import JOB
 from foedus import TorchTask
 from foedus.algorithms.private_training import automatic
 from foedus.client_sdk.dpsgd.batching import physical_batch
-from foedus.client_sdk.dpsgd.gradients.per_sample_gradients import LinearGradient
+from foedus.client_sdk.dpsgd.gradients.factored import LinearGradient
 from foedus.client_sdk.dpsgd.passes import planning
 from foedus.client_sdk.dpsgd.passes.meter import MemoryMeter
 from foedus.client_sdk.training.loading import CPU

@@ -3,7 +3,7 @@
 import pytest
 import torch
 from foedus.client_sdk.dpsgd.gradients import products
-from foedus.client_sdk.dpsgd.gradients.per_sample_gradients import LinearGradient
+from foedus.client_sdk.dpsgd.gradients.factored import LinearGradient
 from foedus.client_sdk.dpsgd.paths.clipping import ClipBound, clip_and_sum
 from torch import nn
 

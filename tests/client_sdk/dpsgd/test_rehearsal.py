@@ -16,7 +16,7 @@ from foedus.client_sdk.commands.task import check
 from foedus.client_sdk.config import TaskEntry
 from foedus.client_sdk.config.devices.visibility import avoid_missing_compiler
 from foedus.client_sdk.diagnostics.doctor import check_tasks
-from foedus.client_sdk.dpsgd.gradients.per_sample_gradients import LinearGradient
+from foedus.client_sdk.dpsgd.gradients.factored import LinearGradient
 from foedus.client_sdk.dpsgd.person_sums import PersonSums
 from foedus.client_sdk.dpsgd.tracing.recording import get_recorder
 from foedus.client_sdk.dpsgd.tuning import measurement
