@@ -140,7 +140,9 @@ class UnitClipper:
         self, part: MicroBatch, gradients: Mapping[str, PerSampleGradient], bound: ClipBound
     ) -> ClippedSums:
         """Like ``add``, given the gradients of the pass."""
-        slots = np.zeros(1, np.int64) if part.slots is None else part.slots
+        slots = part.slots
+        if slots is None:
+            slots = np.zeros(1, np.int64)
         if self._sums is None:
             return self._clip(gradients, part.num_slots, slots, bound)
         if part.size:
@@ -155,8 +157,10 @@ class UnitClipper:
         """
 
         def finish(gradients: Any, is_valid_B: Tensor, is_filled_B: Tensor, numbers: Tensor) -> ClippedSums:
-            own = bound if numbers.is_cpu else bound.replace_numbers(numbers.unbind())
-            return self._clipper.clip(gradients, part.num_slots, replace(own, is_filled_B=is_filled_B & is_valid_B))
+            own = replace(bound, is_filled_B=is_filled_B & is_valid_B)
+            if not numbers.is_cpu:
+                own = own.replace_numbers(numbers.unbind())
+            return self._clipper.clip(gradients, part.num_slots, own)
 
         inputs = [_mark_slots(part.slots, part.num_slots), torch.tensor(bound.list_numbers(), dtype=torch.float64)]
         kind = type(self._clipper), bound.replace_numbers([1.0] * len(inputs[1]))

@@ -401,7 +401,7 @@ MUTATIONS = {
         "Replay.handle", "test_a_pass_that_departs_from_its_trace_is_computed_in_full", "self._run_skipped()", "pass"
     ),
     "people-clipped-per-example": Mutation(
-        "UnitClipper.add", "test_a_person_is_bounded_and_matches_reference", "self._sums is None", "True"
+        "UnitClipper.add_gradients", "test_a_person_is_bounded_and_matches_reference", "self._sums is None", "True"
     ),
     "people-evaluated-per-example": Mutation(
         "evaluation.evaluate_units", "test_a_held_out_person_counts_once", "== 'person'", "== ''"
@@ -582,20 +582,33 @@ MUTATIONS = {
     "one-dtype-promotes-a-mapping": Mutation(
         "stacking._list_types", "test_an_example_of_another_dtype_changes_no_other"
     ),
-    "group-follows-its-first-example": Mutation(
-        "ExampleGroup.require_agreement", "test_a_group_takes_few_passes_and_matches_the_loop"
+    "graph-follows-its-synthetic-example": Mutation(
+        "ExampleGraph.read",
+        "test_a_group_takes_few_passes_and_matches_the_loop",
+        "values_B == condition.value",
+        "values_B == values_B",
     ),
-    "group-shares-python-randomness": Mutation(
-        "ExampleGroup.map", "test_an_example_that_leaves_its_group_changes_no_other", "read_python_generators()", "0"
+    "rerouted-example-counts-twice": Mutation(
+        "UnitClipper.add_graph",
+        "test_a_group_takes_few_passes_and_matches_the_loop",
+        "is_filled_B & is_valid_B",
+        "is_filled_B",
     ),
-    "fallback-shares-a-buffer": Mutation(
-        "MappedOperations._run_each",
-        "test_the_loop_is_explained_and_does_not_depend_on_the_trial",
-        "torch.equal(tensor, saved)",
-        "True",
+    "rerouted-example-counts-twice-in-its-person": Mutation(
+        "FixedPass.keep", "test_people_match_the_loop", "is_valid_B.cpu()", "torch.ones_like(is_valid_B).cpu()"
+    ),
+    "rerouted-example-is-lost": Mutation("TrialPlanner.note", "test_a_group_takes_few_passes_and_matches_the_loop"),
+    "bad-index-keeps-its-slot": Mutation(
+        "Recorder.require_zero", "test_an_example_that_leaves_its_group_changes_no_other"
+    ),
+    "graph-shares-python-randomness": Mutation(
+        "Tracer.trace", "test_the_loop_is_explained", "read_python_generators()", "0"
+    ),
+    "graph-updates-statistics": Mutation(
+        "Recorder._dispatch", "test_the_loop_is_explained", "name == 'native_batch_norm'", "False"
     ),
     "masks-by-position": Mutation(
-        "ExampleRandomness._get_keys", "test_layers_take_one_pass", "self._seeds", "range(len(self._seeds))"
+        "randomness.encode_seeds", "test_layers_take_one_pass", "in seeds]", "in range(len(seeds))]"
     ),
     "padded-rows-share-a-batch": Mutation(
         "Feed._pad_sequences",
@@ -1775,7 +1788,7 @@ MUTATIONS = {
     "no-bounds-check": Mutation(
         "BoundsCheck.__torch_dispatch__",
         "test_values_are_rejected_as_on_a_cpu",
-        "_list_valid_arguments(name, given)",
+        "list_valid_arguments(name, given, kwargs or {})",
         "()",
     ),
     "outer-products-need-a-compiler": Mutation(
@@ -1846,19 +1859,23 @@ MUTATIONS = {
         "False",
     ),
     "pass-as-large-as-its-sample": Mutation(
-        "Planner.fill",
+        "Route.fill",
         "test_a_record_changes_no_bit_of_another_gradient",
-        "plan.size, may_move",
-        "max(2, len(examples.members)), may_move",
+        "for chosen, slots in",
+        "size = max(2, len(rows))\nfor chosen, slots in",
     ),
     "slots-filled-in-order": Mutation(
         "slots.assign_slots", "test_a_record_changes_no_bit_of_another_gradient", "not classes.any()", "True"
     ),
     "empty-slots-count": Mutation(
-        "UnitClipper._clip", "test_a_replay_freezes_nothing", "np.zeros(size, bool)", "np.ones(size, bool)"
+        "units._mark_slots", "test_a_graph_freezes_nothing", "np.zeros(size, bool)", "np.ones(size, bool)"
     ),
-    "replay-ignores-changed-code": Mutation(
-        "Replayer.replay", "test_a_replay_freezes_nothing", "not recording.matches(trace)", "False"
+    "no-trace-before-a-step": Mutation("GraphEngine.begin_step", "test_a_graph_freezes_nothing"),
+    "changed-code-keeps-its-graph": Mutation(
+        "GraphEngine._trace_again",
+        "test_a_graph_freezes_nothing",
+        "trace.obstacle or not (trace.forward or _has_same_end(recording, graph))",
+        "False",
     ),
     "person-added-in-order-of-passes": Mutation(
         "PersonSums._add_passes",
@@ -1881,7 +1898,7 @@ MUTATIONS = {
     "failed-record-sends-other-replicas-alone": Mutation(
         "Feed._list_attempts",
         "test_an_added_record_changes_no_bit_of_the_other_gradients_on_two_ranks",
-        "plan.size > 1",
+        "plan.path != LOOP",
         "False",
     ),
     "required-path-runs-blocks-of-rows": Mutation(
@@ -1908,16 +1925,13 @@ MUTATIONS = {
         ", check_indices(self._batches.device)",
         "",
     ),
-    "groups-without-bounds-check": Mutation(
-        "TrainingPasses._compute_losses",
-        "test_no_kernel_of_a_private_release_gets_a_bad_value",
-        "check_indices(self.device)",
-        "nullcontext()",
+    "graph-without-bounds-check": Mutation(
+        "Recorder._restrict", "test_no_kernel_of_a_private_release_gets_a_bad_value", "return valid", "return values"
     ),
-    "evaluated-groups-without-bounds-check": Mutation(
-        "EvaluationPasses.prepare",
-        "test_no_kernel_of_a_private_release_gets_a_bad_value",
-        ", check_indices(self.device)",
+    "loop-without-bounds-check": Mutation(
+        "program._loop",
+        "test_no_kernel_in_a_custom_operator_of_a_graph_gets_a_bad_value",
+        ", check_indices(device)",
         "",
     ),
     "histograms-without-bounds-check": Mutation(
@@ -1951,31 +1965,28 @@ MUTATIONS = {
         "cast_forward_inputs=True",
     ),
     "used-metadata-is-dropped": Mutation(
-        "metadata.ignores_metadata", "test_each_example_has_the_gradient_of_its_own_metadata", "reads or ", ""
+        "metadata.ignores_metadata", "test_each_example_has_the_gradient_of_its_own_metadata", "not reads and ", ""
     ),
-    "every-function-on-the-group": Mutation(
-        "allow_list.is_listed",
-        "test_only_calls_that_are_not_listed_run_for_each_example",
-        "func not in LISTED",
-        "False",
-    ),
-    "subclass-sees-the-group": Mutation(
-        "allow_list.is_listed",
-        "test_only_calls_that_are_not_listed_run_for_each_example",
-        "all(map(_has_stock_kernels, tensors))",
-        "True",
-    ),
-    "index-reads-the-next-table": Mutation(
-        "_Trial.compare",
-        "test_only_calls_that_are_not_listed_run_for_each_example",
-        "self._checks_indices(values, call)",
-        "True",
-    ),
-    "signature-unchecked": Mutation(
-        "operations._choose_mapped_call",
+    "graph-unchecked": Mutation(
+        "GraphEngine.check",
         "test_a_faulty_rule_never_gets_the_records",
-        "keeps_examples_apart(signature, call)",
-        "True",
+        "self._find_obstacle(graph, size, state)",
+        "''",
+    ),
+    "graph-not-compared-with-autograd": Mutation(
+        "checks.matches", "test_a_faulty_rule_never_gets_the_records", "distance <= tolerance * (norm + floor)", "True"
+    ),
+    "neighbours-unchecked": Mutation(
+        "checks.keeps_even_rows", "test_a_faulty_rule_never_gets_the_records", "return False", "pass"
+    ),
+    "neighbours-without-nan": Mutation(
+        "GraphEngine._find_obstacle", "test_a_faulty_rule_never_gets_the_records", "_spoil_values(other)", "other"
+    ),
+    "hidden-read-unnoticed": Mutation(
+        "GraphEngine._find_obstacle",
+        "test_a_value_that_bypasses_the_recorder_is_noticed",
+        "recording.describe() != constants",
+        "False",
     ),
     "product-reads-the-next-row": Mutation(
         "products.protect_rows",
@@ -1983,57 +1994,43 @@ MUTATIONS = {
         "mixes_rows(device, dtype)",
         "False",
     ),
-    "nan-by-position": Mutation(
-        "MappedOperations._has_misplaced_nan", "test_a_special_value_has_one_result_at_every_place"
-    ),
-    "fallback-on-views-of-the-group": Mutation(
-        "MappedOperations._run_each",
-        "test_a_call_for_one_example_cannot_reach_the_memory_of_others",
-        "row.clone()",
-        "row",
+    "slots-not-compared": Mutation("_Comparison._divide", "test_a_record_changes_no_bit_of_another_gradient"),
+    "loop-on-views-of-the-pass": Mutation(
+        "program._loop", "test_a_custom_operator_cannot_reach_the_memory_of_others", ".clone()", ""
     ),
     "write-to-shared-memory": Mutation(
-        "MappedOperations._require_writable",
-        "test_a_program_that_could_mix_examples_gets_the_result_of_the_loop",
-        "self._is_shared(tensor)",
+        "Recorder._prepare_write",
+        "test_the_trial_names_what_could_mix_examples",
+        "self._join_sources(operands) & EXAMPLE",
         "False",
     ),
-    "write-to-a-copied-view": Mutation(
-        "MappedOperations._require_writable",
-        "test_a_program_that_could_mix_examples_gets_the_result_of_the_loop",
-        "not self._read_only",
-        "True",
+    "empty-memory-not-zeroed": Mutation(
+        "program._fill", "test_memory_that_no_operator_has_written_is_zero", "fill_(value)", "fill_(value or torch.nan)"
     ),
-    "hidden-tensor-of-the-group": Mutation(
-        "MappedOperations._share",
-        "test_a_program_that_could_mix_examples_gets_the_result_of_the_loop",
-        "any(map(group.holds, list_tensors([result])))",
-        "False",
-    ),
-    "group-under-another-transform": Mutation(
-        "MappedOperations._run", "test_the_trial_names_what_could_mix_examples", "group.require_innermost()", "pass"
-    ),
-    "torchscript-on-the-group": Mutation(
-        "OperatorGuard._is_shared",
-        "test_a_program_that_could_mix_examples_gets_the_result_of_the_loop",
-        "not tensor.dim()",
-        "True",
-    ),
-    "hooks-see-the-group": Mutation(
-        "_MappedCapture._call",
-        "test_a_program_that_could_mix_examples_gets_the_result_of_the_loop",
-        "any(map(_requires_grad, inputs))",
-        "any(map(self._is_weight, inputs))",
-    ),
-    "dispatch-mode-sees-the-group": Mutation(
-        "OperatorGuard.switch", "test_the_trial_names_what_could_mix_examples", "self._refuse(", "str("
+    "record-in-a-trace": Mutation(
+        "synthetic.imitate",
+        "test_a_graph_is_traced_and_checked_without_a_record_or_a_trained_weight",
+        "synthesize(batch, fill, seed)",
+        "batch",
     ),
     "trial-with-equal-examples": Mutation(
-        "find_vmap_obstacle", "test_the_trial_notices_a_listed_function_that_mixes_different_examples", "*others, ", ""
+        "GraphEngine._find_obstacle",
+        "test_a_faulty_rule_never_gets_the_records",
+        "_change_values(graph.single)",
+        "graph.single",
     ),
-    "log-under-vmap": Mutation("find_vmap_obstacle", "test_training_logs_each_example_once", "logs or ", ""),
-    "kept-tensor-stays-batched": Mutation(
-        "PassTensors.unwrap_kept", "test_the_latest_values_stay_on_the_fast_path_and_belong_to_one_example"
+    "graph-checked-with-the-server-s-weights": Mutation(
+        "GraphEngine.open_trial",
+        "test_a_graph_is_traced_and_checked_without_a_record_or_a_trained_weight",
+        "randomize(",
+        "partial(randomize, ",
+    ),
+    "changed-calls-unnoticed": Mutation(
+        "CallLog.matches", "test_a_graph_freezes_nothing", "return is_same", "return True"
+    ),
+    "later-log-unnoticed": Mutation("engine._clear_kept", "test_a_log_that_starts_in_a_later_round_gets_each_example"),
+    "log-in-a-graph": Mutation(
+        "GraphEngine._build", "test_training_logs_each_example_once", "_is_any_alive(kept)", "False"
     ),
     "module-outlives-its-run": Mutation("TaskDpSgd.begin_run", "test_a_new_run_trains_the_module_that_is_built_now"),
     "ctc-target-out-of-range": Mutation("check_ctc_targets", "test_a_ctc_target_out_of_range_counts_as_zero"),

@@ -75,9 +75,12 @@ class Route:
 
     def fill(self, rows: Indices, size: int) -> Iterator[FixedPass]:
         """Yield passes of ``size`` slots for some rows of the stack."""
-        classes = self.graph.compile(size).classes if self.graph else None
-        for chosen, slots in assign_slots(self.stack.draws[rows], np.arange(size) if classes is None else classes):
+        for chosen, slots in assign_slots(self.stack.draws[rows], self._list_classes(size)):
             yield self.fill_slots(rows[chosen], slots, size)
+
+    def _list_classes(self, size: int) -> Indices:
+        classes = self.graph.compile(size).classes if self.graph else None
+        return np.arange(size) if classes is None else classes
 
     def fill_slots(self, rows: Indices, slots: Indices, size: int) -> FixedPass:
         """Return the pass that has the given rows of the stack in the given slots."""

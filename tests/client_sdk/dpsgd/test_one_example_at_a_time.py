@@ -42,8 +42,8 @@ JOB = foedus.TrainingJob(
     privacy=ExamplePrivacy(noise_multiplier=1.0, clip_norm=1e-3),
 )
 FAST_PATH = re.compile(
-    r"client_sdk/(tasks/mapped_evaluation|dpsgd/(vmap|encoder_cache/(runner|resident|recording|replay|tracing)"
-    r"|paths/(vmap|hooks|frozen_linear)|gradients/(layer_rules|convolution|fallback|provenance)|loading/stacking))"
+    r"client_sdk/(tasks/mapped_evaluation|dpsgd/(graph|tracing|encoder_cache/(calls|resident|skipping)|loading/stacking"
+    r"|paths/(hooks|frozen_linear)|gradients/(layer_rules|convolution|factored|fallback|products|provenance)))"
 )
 MAX_LINES = 5_600
 # These see only the names of modules, which some versions of torch import in the first step.
