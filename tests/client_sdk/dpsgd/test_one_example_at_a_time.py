@@ -43,7 +43,7 @@ JOB = foedus.TrainingJob(
 )
 FAST_PATH = re.compile(
     r"client_sdk/(tasks/mapped_evaluation|dpsgd/(graph|tracing|encoder_cache/(calls|resident|skipping)|loading/stacking"
-    r"|paths/(hooks|frozen_linear)|gradients/(layer_rules|convolution|factored|fallback|products|provenance)))"
+    r"|paths/hooks|gradients/(layer_rules|convolution|factored|fallback|products|provenance)))"
 )
 MAX_LINES = 5_600
 # These see only the names of modules, which some versions of torch import in the first step.
