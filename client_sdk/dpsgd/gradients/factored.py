@@ -169,7 +169,7 @@ def factor_linear(input_BTI: Tensor, grad_BTO: Tensor) -> LinearGradient:
 @cache
 def has_wide_products(device: torch.device) -> bool:
     """Return whether the device multiplies bfloat16 matrices into a float32 result. That needs PyTorch 2.8."""
-    has_operator = "dtype" in torch.ops.aten.bmm.overloads() and device.type == "cuda" and bool(torch.version.cuda)
+    has_operator = hasattr(torch.ops.aten.bmm, "dtype") and device.type == "cuda" and bool(torch.version.cuda)
     return has_operator and torch.cuda.get_device_capability(device)[0] >= 8
 
 

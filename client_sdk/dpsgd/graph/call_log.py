@@ -18,6 +18,9 @@ from torch.overrides import TorchFunctionMode
 from ...training.batch_types import map_batch
 from ...training.trainer import Loss
 from ..gradients.provenance import list_tensors
+from ..loading.stacks import is_dense
+from ..tracing.nodes import EXAMPLE, WEIGHTS
+from ..tracing.recording import get_recorder
 
 Wrap = Callable[[Loss], Loss]
 
@@ -26,11 +29,14 @@ _RUN = object()  # the result of a call without tensors, such as one that switch
 
 
 class _End(BaseException):
-    """Ends a comparison. A task's ``except Exception`` must not catch it."""
+    """Ends a comparison, after the loss has returned."""
 
 
 class CallLog(TorchFunctionMode):
-    """The calls of one loss, with their arguments and results. In a comparison, its tensors are zeros."""
+    """The calls of one loss, with their arguments and results. In a comparison, an example's tensors are zeros.
+
+    After a difference, the calls run on those zeros, since stopping the code halfway could corrupt a cache of its own.
+    """
 
     def __init__(self) -> None:
         super().__init__()
@@ -70,19 +76,19 @@ class CallLog(TorchFunctionMode):
         return is_same
 
     def __torch_function__(self, func: Any, _types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        call, place = (func, self._describe(args), kwargs and self._describe(list(kwargs.items()))), self._place
+        kwargs, place = kwargs or {}, self._place
+        call = func, torch.is_grad_enabled(), self._describe(args), kwargs and self._describe(list(kwargs.items()))
         if place is None:
-            result = func(*args, **(kwargs or {}))
+            result = func(*args, **kwargs)
             self._calls.append((call, self._add(result) if list_tensors([args, result]) else _RUN))
             return result
-        if place < len(self._calls) and call == self._calls[place][0]:
-            self._place, result = place + 1, self._calls[place][1]
-        else:
-            self._place, result = len(self._calls), _RUN
-            if list_tensors(args):
-                raise _End
+        if place >= len(self._calls) or call != self._calls[place][0]:
+            self._place = len(self._calls)
+            args, kwargs = map_batch(self._materialise, (args, kwargs))
+            return func(*args, **kwargs)
+        self._place, result = place + 1, self._calls[place][1]
         if result is _RUN:
-            return func(*args, **(kwargs or {}))
+            return func(*args, **kwargs)
         return list(result) if type(result) is list else result
 
     def _add(self, result: Any) -> Any:
@@ -94,11 +100,19 @@ class CallLog(TorchFunctionMode):
             if id(leaf) not in self._numbers:
                 self._numbers[id(leaf)] = len(self._own)
                 self._own.append(leaf)
-                self._stand_ins.append(torch.zeros((), dtype=leaf.dtype).expand(leaf.shape))
+                if recorder and is_dense(leaf) and not recorder.find_sources(leaf) & (EXAMPLE | WEIGHTS):
+                    self._stand_ins.append(leaf.clone())
+                else:
+                    self._stand_ins.append(torch.zeros((), dtype=leaf.dtype, device=leaf.device).expand(leaf.shape))
+                self._stand_ins[-1].requires_grad_(leaf.requires_grad)
             return self._stand_ins[self._numbers[id(leaf)]]
 
+        recorder = get_recorder()
         with torch._C.DisableTorchFunction(), torch._C._DisableTorchDispatch():
             return map_batch(replace, result)
+
+    def _materialise(self, leaf: Any) -> Any:
+        return leaf.clone() if id(leaf) in self._numbers else leaf
 
     def _describe(self, value: Any) -> Hashable:
         kind = type(value)

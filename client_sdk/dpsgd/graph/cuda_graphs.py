@@ -43,6 +43,7 @@ class CudaGraphs:
 
     max_bytes: float
     _captures: dict[Hashable, _Capture] = field(default_factory=dict)
+    _stream: Any = None  # captures share memory only if they share a stream
     _has_failed: bool = False
 
     def run(self, key: Hashable, state: Hashable, function: Callable[[list[Tensor]], T], inputs: list[Tensor]) -> T:
@@ -81,9 +82,10 @@ class CudaGraphs:
         device = inputs[0].device
         pool = next((one.graph.pool() for one in self._captures.values() if one.graph is not None), None)
         before, stream = torch.cuda.memory_allocated(device), torch.cuda.current_stream(device)
+        self._stream = self._stream or torch.cuda.Stream(device)  # type: ignore[no-untyped-call]
         graph, static = torch.cuda.CUDAGraph(), [tensor.clone() for tensor in inputs]
         try:
-            with torch.cuda.device(device), torch.cuda.graph(graph, pool, torch.cuda.Stream(), "thread_local"):  # type: ignore[no-untyped-call]
+            with torch.cuda.device(device), torch.cuda.graph(graph, pool, self._stream, "thread_local"):
                 capture.result = function(static)
         finally:
             torch.cuda.set_stream(stream)  # a capture that fails leaves its own stream selected

@@ -42,7 +42,7 @@ from .tracer import Recording, Tracer, list_outputs
 
 NUM_SLOT_TRIALS = 8
 NO_EXAMPLE = "no synthetic example suits the task"
-_MOST_NODES = 1 << 16  # in all graphs of a shape, roughly
+_MOST_NODES = 1 << 14  # in all graphs of a shape, roughly
 _MOST_COPIED = 1 << 16  # values of an outer tensor that a CUDA graph takes as an input, so that it may be replaced
 
 
@@ -98,6 +98,7 @@ class GraphEngine:
         self._tracer = Tracer(traced.model, traced.device)
         self._traces: dict[ExampleGraph, tuple[CallLog, Outer]] = {}
         self._bindings: dict[ExampleGraph, _Binding] = {}
+        self._discovered: set[ExampleGraph] = set()
 
     def begin_step(self) -> None:
         """Compare each graph with the task's code before its next pass, since Python values may have changed."""
@@ -112,12 +113,13 @@ class GraphEngine:
         while True:
             if (graph := courses.graphs.get(outcomes[:key])) is None:
                 graph = courses.graphs[outcomes[:key]] = self._discover(courses.single, outcomes[:key])
+                self._discovered.add(graph)
             route.append(graph)
             pairs = enumerate(zip(outcomes, graph.trace.outcomes, strict=False))
             place = next((place for place, (wanted, found) in pairs if place >= key and wanted != found), None)
             if place is None:
                 return route
-            rank, key = rank * (1 + place - key) * max(1, abs(outcomes[place])), place + 1
+            rank, key = rank * (1 + bool(key) + place - key) * max(1, abs(outcomes[place])), place + 1
             if rank * min(len(route[0].trace.nodes), _MOST_NODES // 16) > _MOST_NODES:
                 return []
 
@@ -164,7 +166,7 @@ class GraphEngine:
             return finish.function(result, is_valid_B, *others) if finish else result, is_valid_B, readings_BK
 
         others = [tensor.to(self._device, non_blocking=True) for tensor in extras]
-        key = None if program.looped or (finish is None and self._traced.trains) else (program, finish and finish.key)
+        key = None if program.may_wait or (finish is None and self._traced.trains) else (program, finish and finish.key)
         result, is_valid_B, readings_BK = self._launch(key, graph, binding, compute, own, others)
         return result, is_valid_B.clone(), readings_BK.clone()
 
@@ -193,23 +195,22 @@ class GraphEngine:
         """Update a graph's real numbers and return its outer tensors, unless its operators have changed."""
         expected, calls = graph.trace, CallLog()
         self._traces.pop(graph, None)
-        if expected.obstacle and not expected.outcomes:  # all examples run alone
-            return {}
-        state = self._traced.save_state() if expected.writes_state else None
+        if expected.obstacle and not expected.outcomes:  # all examples run alone, but the next round tries again
+            return {} if graph in self._discovered else None
+        state = self._traced.save_state()
         recording = replace(self._trace(graph.single, 0, expected.outcomes, state, expected, calls.record), values=None)
         trace = recording.trace
-        if not expected.obstacle and _clear_kept(recording.storages):
+        if not expected.obstacle and any(storage() is not None for storage in recording.storages):
             self._trace(graph.single, 0, expected.outcomes, state)  # it replaces the latest values, but not a log
             if _is_any_alive(recording.storages):
                 return None
         if expected.obstacle:  # only its conditions count
             return recording.outer if trace.conditions[: len(expected.conditions)] == expected.conditions else None
-        if trace.obstacle or not (trace.forward or _has_same_end(recording, graph)):
+        if trace.obstacle or not _has_same_end(recording, graph):
             return None
-        if not trace.forward:
-            expected.numbers = trace.numbers
+        expected.numbers = trace.numbers
         logged = {one() for one in recording.trained} - {None, *(one() for one in recording.storages)}  # as a penalty
-        if expected.forward and not (expected.writes_state or trace.reads_state or logged):
+        if not (trace.writes_state or trace.reads_state or logged):
             self._traces[graph] = calls, recording.outer  # the calls then tell the rest
         return recording.outer
 
@@ -244,7 +245,7 @@ class GraphEngine:
 
             def encode(rows: Memory) -> list[Tensor]:
                 own = {buffer: row.to(self._device, copy=True, non_blocking=True) for buffer, row in rows.items()}
-                key = None if frozen.program.looped else frozen.program
+                key = None if frozen.program.may_wait else frozen.program
                 outputs = self._launch(key, graph, binding, lambda memory, _: frozen.program.run(memory), own)
                 return [values.clone() for values in outputs]
 
@@ -305,19 +306,29 @@ class GraphEngine:
                 outputs = program.run(self._fill(graph, binding, singles, range(size)))
                 is_compared = not summaries and not expected.obstacle
                 summaries.append(checks.summarise_rows(outputs))
-                if is_compared and not checks.matches(graph.read(outputs, size)[0], recording.values, size, tolerance):
+                if is_compared and not self._matches(
+                    graph, binding, graph.read(outputs, size)[0], recording.values, size
+                ):
                     return "the graph does not give the results that an example has alone"
                 del outputs
         if not checks.keeps_even_rows(summaries[0], summaries[-1], tolerance):
             return "this machine's kernels mix the examples of a pass"
         return ""
 
+    def _matches(self, graph: ExampleGraph, binding: _Binding, found: Any, expected: Any, size: int) -> bool:
+        """Compare with autograd. A deep network can amplify the rounding of other kernels, which one slot avoids."""
+        tolerance = checks.find_tolerance(graph.trace)
+        if checks.matches(found, expected, size, tolerance):
+            return True
+        alone = graph.read(graph.compile(1).program.run(self._fill(graph, binding, [graph.single], [0])), 1)[0]
+        return checks.matches(alone, expected, 1, tolerance) and checks.matches(found, expected, size, 4 * tolerance)
+
     def _trace(
         self,
         single: Any,
         seed: int,
         outcomes: Outcomes,
-        state: ModelState | None,
+        state: ModelState,
         expected: Trace | None = None,
         wrap: Wrap = lambda loss: loss,
     ) -> Recording:
@@ -326,12 +337,10 @@ class GraphEngine:
                 recording = self._tracer.trace(
                     partial(self._traced.compute, wrap=wrap), single, seed, outcomes, expected
                 )
-            if expected is None and state is not None:
-                recording.trace.writes_state |= not state.is_intact()
+            recording.trace.writes_state |= not state.is_intact()
             return recording
         finally:
-            if state is not None:
-                state.restore()
+            state.restore()
 
     @contextmanager
     def open_trial(self, *, is_positive: bool = False) -> Iterator[ModelState]:
@@ -345,11 +354,6 @@ class GraphEngine:
                 saved.verify()
             finally:
                 saved.restore()
-
-
-def _clear_kept(storages: Sequence[weakref.ref[torch.UntypedStorage]]) -> bool:
-    """Zero the memory that the task has kept from a trace without values, and return whether there was any."""
-    return bool([storage.fill_(0) for reference in storages if (storage := reference()) is not None])
 
 
 def _is_any_alive(storages: Sequence[weakref.ref[torch.UntypedStorage]]) -> bool:

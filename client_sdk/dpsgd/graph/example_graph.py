@@ -53,7 +53,7 @@ class ExampleGraph:
     """
 
     def __init__(
-        self, trace: Trace, single: Any, device: torch.device, *, trains: bool, min_frozen: int | None
+        self, trace: Trace, single: Any, device: torch.device, *, trains: bool, min_frozen: float | None
     ) -> None:
         self.trace, self.single, self._device, self._trains = trace, single, device, trains
         self.is_positive, self.num_examples = False, 0

@@ -59,7 +59,7 @@ class FactorSearch:
         if is_transposed:
             return None
         if node.name == "embedding_dense_backward" and not node.args[4]:
-            return [Term(lambda *factors: read_embedding(*factors, *node.args[2:4]), node.args[:2])]  # type: ignore[call-arg]
+            return [Term(lambda *factors: read_embedding(*factors, *node.args[2:4]), node.args[:2])]
         is_kernel = node.name == "convolution_backward" and node.results and node.results[1] == result
         return _factor_convolution(*node.args) if is_kernel else None
 

@@ -49,7 +49,7 @@ class FrozenNodes:
 
 
 def split_frozen(
-    trace: Trace, nodes: Sequence[Node], outputs: Sequence[View], min_weights: int, device: torch.device
+    trace: Trace, nodes: Sequence[Node], outputs: Sequence[View], min_weights: float, device: torch.device
 ) -> tuple[FrozenNodes, list[Node], list[View]] | None:
     """Return the frozen part, the other nodes and their outputs, or None if it has fewer than ``min_weights``."""
     nodes = keep_needed(nodes, {view.buffer for view in outputs})

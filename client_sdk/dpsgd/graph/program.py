@@ -78,6 +78,7 @@ class Program:
     Attributes:
         needed: All buffers that the program reads.
         looped: The operators that run once per slot.
+        may_wait: Whether an operator may wait for the device, which a CUDA graph must not do.
     """
 
     def __init__(
@@ -91,7 +92,7 @@ class Program:
     ) -> None:
         self.size, self.device, self._layouts = size, device, trace.layouts
         self.needed = {view.buffer for view in outputs}
-        self.looped: list[str] = []
+        self.looped, self.may_wait = list[str](), False
         nodes = keep_needed(nodes, self.needed)
         sources = spread_sources(nodes, trace.sources | dict.fromkeys(given, EXAMPLE))
         self._batched = {buffer for buffer, bits in sources.items() if bits & EXAMPLE}
@@ -149,15 +150,18 @@ class Program:
         if node.func is fill and node.results and (view := node.results[0]):
             place = self._place(view)
             return Step(partial(_fill, place, self.device), node.args)
+        step = map_node(node, self.size, self._is_batched, self.needed) if node.list_operands() else None
         if not any(map(self._is_batched, node.list_operands())):
+            reads_scalar = "fill" in node.name and isinstance(node.args[-1], View)
+            self.may_wait |= bool(node.list_operands()) and (step is None or reads_scalar or "put" in node.name)
             return Step(node.func, node.args, node.kwargs)
-        step = map_node(node, self.size, self._is_batched, self.needed)
         left: list[View] = []
         map_views(left.append, step and (step.args, step.kwargs))
         if step is not None and not any(map(self._is_batched, left)):
             return step
         name = node.name or node.func.__name__
         self.looped.append(name)
+        self.may_wait = True
         args, kwargs = map_views(Rows, (node.args, node.kwargs))
         return Step(partial(_loop, name, node.func, self.size, self.device), args, kwargs)
 

@@ -7,7 +7,6 @@ import weakref
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
-from functools import cache
 from typing import Any
 
 import torch
@@ -24,7 +23,6 @@ from ..checks.synthetic import UnreadText
 from ..encoder_cache.encoders import list_state
 from ..gradients.provenance import force_eager, list_tensors
 from ..loading.failures import release_frames
-from ..paths.index_bounds import check_indices
 from ..tracing.nodes import EXAMPLE, FROZEN, OTHER, RANDOM, STATE, TRAINED, WEIGHTS, Outer, Output, Trace
 from ..tracing.randomness import ExampleRandomness
 from ..tracing.recording import Recorder, Untraceable, get_recorder
@@ -32,8 +30,8 @@ from ..tracing.recurrent import RecurrentLayers
 
 _READS = frozenset({"item", "tolist", "__int__", "__float__"})
 _EXPORTS = frozenset({"numpy", "__array__", "__dlpack__", "__repr__", "__format__", "__reduce_ex__"})
-_CONVERSIONS = frozenset({"tensor", "as_tensor", "asarray", "new_tensor"})
-_WATCHED = _READS | _EXPORTS | _CONVERSIONS | {"__bool__", "__set__", "one_hot", "embedding", "batch_norm"}
+_CONVERSIONS = frozenset({"tensor", "as_tensor", "asarray", "new_tensor", "new"})
+_WATCHED = _READS | _EXPORTS | _CONVERSIONS | {"__bool__", "__index__", "__set__", "one_hot", "embedding", "batch_norm"}
 _WATCHED |= {"instance_norm"}
 _MOST_LISTED = 16  # values of an example that ``tolist`` turns into conditions
 
@@ -79,8 +77,8 @@ class Tracer:
 
         def copy(leaf: Any) -> Any:
             if isinstance(leaf, Tensor):
-                empty = torch.empty(leaf.shape, dtype=leaf.dtype, device=self._device)
-                leaf = empty.copy_(leaf) if expected is None else empty
+                zeros = torch.zeros(leaf.shape, dtype=leaf.dtype, device=self._device)
+                leaf = zeros.copy_(leaf) if expected is None else zeros
                 recorder.add_input(leaf)
             return UnreadText(recorder.refuse) if isinstance(leaf, str) else leaf
 
@@ -108,10 +106,8 @@ class Tracer:
         with ExitStack() as stack:
             stack.enter_context(warnings.catch_warnings(action="ignore"))
             stack.enter_context(force_eager())
-            stack.enter_context(torch.jit.optimized_execution(False))  # type: ignore[attr-defined,no-untyped-call]
+            stack.enter_context(torch.jit.optimized_execution(False))  # type: ignore[attr-defined]
             stack.enter_context(torch.autograd.set_multithreading_enabled(False))
-            if recorder.expected is None:  # the code runs on after some obstacles
-                stack.enter_context(check_indices(self._device))
             stack.enter_context(recorder.record())
             stack.enter_context(_PythonReads(recorder))
             stack.enter_context(ExampleRandomness(seed_1))
@@ -121,28 +117,18 @@ class Tracer:
             return map_batch(layers.remove_padding, function(single))
 
 
-def differentiate(loss: Tensor, parameters: Mapping[str, Tensor]) -> dict[str, Tensor] | None:
-    """Return the gradients of a traced loss, without those of unused parameters.
-
-    A repeated trace returns None instead, if the backward pass follows from the forward pass.
-    """
+def differentiate(loss: Tensor, parameters: Mapping[str, Tensor]) -> dict[str, Tensor]:
+    """Return the gradients of a traced loss, without those of unused parameters."""
     recorder = get_recorder()
     assert recorder is not None  # noqa: S101  (only traced functions call this)
-    trace, expected = recorder.trace, recorder.expected
     if not loss.requires_grad:
         return {}
-    forward, num_outer = (len(trace.nodes), recorder.describe(loss)), len(recorder.outer)
-    is_same = expected and expected.forward == forward and expected.numbers[: len(trace.numbers)] == trace.numbers
-    if is_same and not any(parameter._backward_hooks for parameter in parameters.values()):
-        trace.forward = forward
-        return None
     # Edges instead of tensors keep the function modes active in the backward pass.
     outputs: Any = [get_gradient_edge(loss)]
     inputs = [get_gradient_edge(parameter) for parameter in parameters.values()]
     with _PythonCalls() as calls:
         grads = torch.autograd.grad(outputs, inputs, allow_unused=True)
-    if expected is None and not calls.is_seen and len(recorder.outer) == num_outer:
-        trace.forward = forward
+    recorder.trace.reads_state |= calls.is_seen
     return {name: grad for name, grad in zip(parameters, grads, strict=True) if grad is not None}
 
 
@@ -167,12 +153,12 @@ class _PythonReads(TorchFunctionMode):
 
     def __torch_function__(self, func: Any, _types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs, name = kwargs or {}, getattr(func, "__name__", "")
-        if self._recorder.trace.obstacle:
-            return func(*args, **kwargs)
-        if name in _WATCHED:
-            return self._call(name, func, args, kwargs)
-        if "reduction" in kwargs and len(args) > 1 and _has_storage(args[1]):
-            self._note(self._labels, args[1])
+        if not self._recorder.trace.obstacle:
+            with suppress(Untraceable):
+                if name in _WATCHED:
+                    return self._call(name, func, args, kwargs)
+                if "reduction" in kwargs and len(args) > 1 and _has_storage(args[1]):
+                    self._note(self._labels, args[1])
         return func(*args, **kwargs)
 
     def _call(self, name: str, func: Any, args: Any, kwargs: dict[str, Any]) -> Any:
@@ -187,27 +173,25 @@ class _PythonReads(TorchFunctionMode):
                 torch._C._set_cudnn_enabled(False)
                 return func(*args, **kwargs)
         if name in _CONVERSIONS:
-            nested = list_tensors([one for one in args if not isinstance(one, Tensor)])
+            nested = list_tensors([one for one in (*args, *kwargs.values()) if not isinstance(one, Tensor)])
             if any(recorder.find_sources(one) & (EXAMPLE | WEIGHTS) for one in nested):
                 recorder.refuse(f"the model or the loss copies tensors with {name}() instead of stack()")
+            recorder.trace.reads_state |= bool(nested)
         elif name == "__set__":
             if func.__self__.__name__ == "data" and not recorder.find_sources(args[0]) & EXAMPLE:
-                if recorder.expected is not None and not recorder.expected.writes_state:
-                    recorder.refuse("the task's code has changed")
                 recorder.trace.writes_state = True
         elif isinstance(args[0], Tensor) and (sources := recorder.find_sources(args[0])) & (EXAMPLE | WEIGHTS):
-            with suppress(Untraceable):  # the task's logs stay complete
-                return self._read(name, func, args[0], sources)
-            if recorder.expected is not None:
-                raise Untraceable
+            return self._read(name, func, args[0], sources)
         elif isinstance(args[0], Tensor) and sources:
             recorder.trace.reads_state = True
         return func(*args, **kwargs)
 
     def _read(self, name: str, func: Any, tensor: Tensor, sources: int) -> Any:
         refuse = self._recorder.refuse
-        if name == "__bool__":
-            return func(tensor.bool())
+        if torch._C._dispatch_tls_is_dispatch_key_excluded(torch._C.DispatchKey.Python):
+            refuse("the model or the loss copies tensors with a constructor instead of stack()")
+        if name in ("__bool__", "__index__"):
+            return func(tensor.bool() if name == "__bool__" else tensor)
         if name in _EXPORTS:
             refuse(f"the model or the loss prints or exports a tensor with {name.strip('_')}()")
         is_flag = tensor.dtype == torch.bool and (name != "tolist" or not tensor.dim())
@@ -245,6 +229,5 @@ def _has_storage(value: Any) -> bool:
     return _is_ordinary(type(value)) and value.layout == torch.strided and torch._C._has_storage(value)
 
 
-@cache
 def _is_ordinary(kind: Any) -> bool:
     return issubclass(kind, Tensor) and kind.__torch_dispatch__ is Tensor.__torch_dispatch__

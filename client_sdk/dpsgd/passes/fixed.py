@@ -91,7 +91,7 @@ class Route:
         def gather(leaf: Any) -> Any:
             if not isinstance(leaf, Tensor):
                 return leaf
-            values_B = leaf.index_select(0, sources_B.to(leaf.device, non_blocking=True))
+            values_B = leaf.index_select(0, sources_B.to(leaf.device))
             values_B = values_B.flatten().view(size, *leaf.shape[1:])
             return values_B if self.graph else values_B[:, 0]
 

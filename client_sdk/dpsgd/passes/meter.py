@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import weakref
+from contextlib import suppress
 from typing import Any
 
 import torch
@@ -53,7 +54,7 @@ class MemoryMeter(TorchDispatchMode):
         return {storage for storage in storages if storage.device.type == self._device.type}
 
 
-class CostMeter(MemoryMeter):
+class CostMeter(MemoryMeter):  # type: ignore[no-untyped-call]
     """Also estimates the time of a pass, in nanoseconds.
 
     Attributes:
@@ -78,7 +79,8 @@ class CostMeter(MemoryMeter):
         elif (count_flops := flop_registry.get(func.overloadpacket)) is not None:
             if speed > 1:
                 speed = _TENSOR_CORES if args[0].itemsize == 2 else _GPU_PRODUCTS
-            self.work += _PER_FLOP / speed * count_flops(*args, **kwargs, out_val=result)
+            with suppress(Exception):  # some versions of PyTorch reject attention with grouped queries
+                self.work += _PER_FLOP / speed * count_flops(*args, **kwargs, out_val=result)
 
     def add_weights(self, model: nn.Module, *, trains: bool, is_cached: bool) -> None:
         """Count a pass's reads of the weights and, in training, the sums that it writes."""

@@ -19,7 +19,6 @@ from torch import Tensor
 
 from ....errors import FoedusError
 from ...config.devices.memory import free_bytes
-from ...training.batch_types import to_device
 from ...training.schedule import Indices
 from ..checks.digests import UncacheableError, describe_settings, hash_batch, hash_module
 from ..checks.metadata import strip_metadata
@@ -153,8 +152,6 @@ class TrialPlanner(Planner):
     def fill(self, plan: PassPlan, examples: Stack, set_aside: SetAside) -> Iterator[FixedPass]:
         if plan.courses is None:
             return super().fill(plan, examples, set_aside)
-        if self.passes.cache is None:  # a GPU gathers the slots' rows faster
-            examples = replace(examples, batch=to_device(examples.batch, self.passes.device))
         return self._send(Route(plan, examples), np.arange(len(examples.members)), plan.courses.start, set_aside)
 
     def note(self, part: FixedPass, readings_BK: Tensor) -> None:

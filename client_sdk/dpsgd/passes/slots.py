@@ -96,7 +96,8 @@ class Demand(NamedTuple):
             counts = np.array([self.largest])
         sizes = np.array([*(1 << n for n in range(int(math.log2(step)))), *range(step, int(counts.max()) + step, step)])
         sizes = np.minimum(sizes[sizes <= most], self.limit)
-        return int(sizes[np.argmin(np.ceil(counts[:, None] / sizes).mean(0) * (ratio + sizes))])
+        costs = np.ceil(counts[:, None] / sizes).mean(0) * (ratio + sizes)
+        return int(sizes[np.argmax(costs <= 1.02 * costs.min())])  # more memory has to pay
 
 
 def round_size(size: float, *, is_bound: bool = False) -> int:

@@ -89,8 +89,6 @@ class TrainingPasses:
             if self.loss_scale != 1:
                 scaled = loss.to(torch.promote_types(loss.dtype, torch.float32)) * self.loss_scale
             gradients = differentiate(scaled, trainable_parameters(self.model))
-        if gradients is None:
-            return {}
         weighting = {name: entry.materialise()[0] for name, entry in class_weights.summarise(1).items()}
         return {LOSS: loss, **gradients, **weighting}
 

@@ -190,7 +190,7 @@ def clip_and_sum(
         if bound.is_filled_B is not None:
             factors_KB = factors_KB * bound.is_filled_B.to(first.device, non_blocking=True)
         # 0 * NaN is NaN, so non-finite examples are zeroed first. Only a CPU can test for them without waiting.
-        is_finite, factors, sums = finite_B.is_cpu and bool(finite_B.all()), factors_KB.unbind(), {}
+        is_finite, factors, sums = finite_B.is_cpu and bool(finite_B.all()), factors_KB.unbind(), dict[str, Tensor]()
         for gradient, row, shapes in groups:
             joined = (gradient if is_finite else gradient.select(finite_B)).weighted_sum(factors[row])
             parts = joined.split_with_sizes([shape.numel() for shape in shapes.values()]) if len(shapes) > 1 else ()

@@ -115,8 +115,8 @@ class Trace:
         sources: The sources of each buffer that no node creates. A constant of the task's code has none.
         result: The function's result, with an ``Output`` for each tensor.
         obstacle: Why the course has ended early, if it has.
-        forward: The number of nodes before the backward pass, and the loss, if the rest follows from those.
-        reads_state: Whether the code has read values of an outer tensor into Python, without a condition.
+        reads_state: Whether the code has read values that the calls of its forward pass do not show: those of an outer
+            tensor, or any in the backward pass.
         writes_state: Whether the model has to be restored afterwards.
     """
 
@@ -128,7 +128,6 @@ class Trace:
     numbers: list[float] = field(default_factory=list)
     result: Any = None
     obstacle: str = ""
-    forward: tuple[int, View] | None = None
     reads_state: bool = False
     writes_state: bool = False
 

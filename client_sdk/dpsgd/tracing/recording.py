@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import cache, partial
@@ -20,7 +20,7 @@ from torch._subclasses.fake_tensor import FakeTensor
 from torch.utils._python_dispatch import TorchDispatchMode, _pop_mode, _push_mode
 
 from ...training.rng import read_generators
-from ..gradients.bounds_check import RESTRICTED, list_valid_arguments
+from ..gradients.bounds_check import RESTRICTED, BoundsCheck, list_valid_arguments
 from ..gradients.provenance import list_tensors
 from .nodes import EXAMPLE, OTHER, TRAINED, WEIGHTS, Condition, Node, Number, Outer, Trace, View
 from .value_sizes import REWRITES
@@ -35,7 +35,7 @@ _DEPENDS_ON_VALUES = {torch.Tag.data_dependent_output, torch.Tag.dynamic_output_
 
 
 class Untraceable(BaseException):
-    """Ends a trace. A task's ``except Exception`` must not catch it."""
+    """Ends the recording. The task's code runs on, since stopping it halfway could corrupt a cache of its own."""
 
 
 def get_recorder() -> Recorder | None:
@@ -56,8 +56,11 @@ def call_on_rows(function: Callable[..., Sequence[Tensor]], rows: Sequence[Tenso
     if recorder is None:
         return function(rows, *others)
     with torch._C.DisableTorchFunction(), torch._C._DisableTorchDispatch():
-        results: Sequence[Tensor] = recorder.run(function, (rows, *others), {})
-    return results
+        with suppress(Untraceable):
+            if not recorder.trace.obstacle:
+                results: Sequence[Tensor] = recorder.run(function, (rows, *others), {})
+                return results
+        return function(rows, *others)
 
 
 class _Operator(NamedTuple):
@@ -103,7 +106,7 @@ class Recorder(TorchDispatchMode):
     Args:
         sources: The sources of the model's tensors, by the ID of their storage.
         outcomes: The answers to the first reads.
-        expected: An earlier trace. The pass then ends if it departs from that, and computes nothing from the example.
+        expected: An earlier trace. Zeros then stand for the example's values, and a departure is an obstacle.
 
     Attributes:
         outer: The outer tensors that the pass has used.
@@ -134,7 +137,7 @@ class Recorder(TorchDispatchMode):
             _current.reset(token)
 
     def refuse(self, reason: str) -> NoReturn:
-        """End the trace, even if the task's code carries on."""
+        """End the recording."""
         self.trace.obstacle = self.trace.obstacle or reason
         raise Untraceable
 
@@ -186,9 +189,13 @@ class Recorder(TorchDispatchMode):
             if operator.is_composite:  # autograd decomposes it, but not within another operator or in inference mode
                 with self._resume():
                     return func._op_dk(_COMPOSITE, *args, **kwargs)
-            if operator.is_view or self.trace.obstacle:
+            if operator.is_view:
                 return func(*args, **kwargs)
-            return self._dispatch(func, operator, args, kwargs)
+            if not self.trace.obstacle:
+                with suppress(Untraceable):
+                    return self._dispatch(func, operator, args, kwargs)
+            with nullcontext() if all(one.is_cpu for one in list_tensors(args)) else BoundsCheck():
+                return func(*args, **kwargs)
 
     def _dispatch(self, func: Any, operator: _Operator, args: Any, kwargs: dict[str, Any]) -> Any:
         name = operator.name
@@ -247,11 +254,11 @@ class Recorder(TorchDispatchMode):
 
     def _compute(self, node: Node, args: Any, kwargs: dict[str, Any], written: Sequence[Tensor], sources: int) -> Any:
         if self.expected is not None and sources & EXAMPLE:
-            earlier = self._find_expected()
-            if node[:3] != earlier[:3]:
+            place = len(self.trace.nodes)
+            if place >= len(self.expected.nodes) or node[:3] != (earlier := self.expected.nodes[place])[:3]:
                 self.refuse("the task's code has changed")
-            if earlier.results == (None,) and len(written) == 1:
-                return written[0]
+            if earlier.results == (None,) and len(written) <= 1:  # it writes in place, or asserts
+                return written[0] if written else None
             if earlier.results and all(earlier.results):
                 tensors = list_tensors(args)
                 device = kwargs.get("device") or max((one.device for one in tensors), key=lambda one: one.type != "cpu")
@@ -264,14 +271,10 @@ class Recorder(TorchDispatchMode):
             self.refuse(f"{node.func} draws random numbers")
         return result
 
-    def _find_expected(self) -> Node:
-        if self.expected is None or len(self.trace.nodes) >= len(self.expected.nodes):
-            self.refuse("the task's code has changed")
-        return self.expected.nodes[len(self.trace.nodes)]
-
     def _append(self, node: Node) -> None:
-        if self.expected is not None and node != self._find_expected():
-            self.refuse("the task's code has changed")
+        place = len(self.trace.nodes)
+        if self.expected is not None and [node] != self.expected.nodes[place : place + 1]:
+            self.trace.obstacle = "the task's code has changed"
         self.trace.nodes.append(node)
 
     def _fill(self, func: Any, name: str, args: Any, kwargs: dict[str, Any]) -> Any:
@@ -405,7 +408,7 @@ def _view_storage(tensor: Tensor) -> Tensor:
 
 
 def _allocate(view: View, device: torch.device) -> Tensor:
-    return torch.empty_strided(view.shape, view.stride, dtype=view.dtype, device=device)
+    return torch.empty_strided(view.shape, view.stride, dtype=view.dtype, device=device).zero_()
 
 
 @cache

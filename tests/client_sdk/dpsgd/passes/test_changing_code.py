@@ -71,6 +71,16 @@ class Scaling(torch.autograd.Function):
         return grad * ctx.settings.slope, None
 
 
+class Reversal(torch.autograd.Function):
+    @staticmethod
+    def forward(ctx, values):
+        return values
+
+    @staticmethod
+    def backward(ctx, grad):
+        return -grad
+
+
 def build_loss(settings):
     def loss(model, batch):
         values, labels = batch
@@ -79,6 +89,7 @@ def build_loss(settings):
         scores = model(values) * model.scale / model.temperature * settings.table[0] * float(settings.shared)
         scores = scores * torch.from_numpy(settings.array) * torch.FloatTensor([settings.factor])
         scores = Scaling.apply(scores, settings) if settings.slope else scores
+        scores = scores + settings.change(model[0](values))[:, :3]
         if settings.is_late:
             scores = scores.flip(1)
         return functional.cross_entropy(scores, labels, label_smoothing=settings.smoothing)
@@ -99,6 +110,9 @@ CHANGES = {
     "argument": lambda _, settings: setattr(settings, "smoothing", 0.5),
     "backward pass": lambda _, settings: setattr(settings, "slope", -0.5),
     "hook of a weight": lambda method, _: method.module[0].weight.register_hook(torch.neg),
+    "detached": lambda _, settings: setattr(settings, "change", torch.Tensor.detach),
+    "reversed": lambda _, settings: setattr(settings, "change", Reversal.apply),
+    "hook of a tensor": lambda _, settings: setattr(settings, "change", lambda h: h.register_hook(torch.neg) and h),
     "branch": lambda _, settings: setattr(settings, "is_late", True),
     "array": lambda _, settings: settings.table.fill(3),
     "tensor from an array": lambda _, settings: settings.array.fill(3),
@@ -114,6 +128,7 @@ CHANGES = {
 def test_a_graph_freezes_nothing(change):
     settings = SimpleNamespace(is_late=False, smoothing=0.0, table=np.ones(1), shared=torch.tensor(1.0))
     settings.array, settings.factor, settings.slope = np.ones(1, np.float32), 1.0, float(change == "backward pass")
+    settings.change = lambda hidden: hidden
     method = start(build_loss(settings))
     before = take_step(method, 0)
     torch.testing.assert_close(before, sum_alone(method), atol=1e-5, rtol=0)
@@ -178,3 +193,31 @@ def test_a_forward_pass_that_replaces_a_weight_leaves_the_model_unchanged():
     for step in range(2):
         torch.testing.assert_close(take_step(method, step), sum_alone(method), atol=1e-5, rtol=0)
     assert torch.equal(method.module[0].weight, before)
+
+
+def test_a_record_of_another_length_leaves_the_task_s_own_cache_intact():
+    cache = SimpleNamespace(length=0)
+
+    def loss(model, batch):
+        positions = torch.arange(batch[0].shape[1])
+        if cache.length != len(positions):
+            cache.length = len(positions)
+            cache.table = positions.cos()
+        return classify(model, ((batch[0] * cache.table)[:, :5], batch[1]))
+
+    method = start(loss)
+    method.data.examples[COUNT] = torch.ones(7), 0
+    for step in range(3):
+        method.differentiate(2 * step, np.array([0, 1, COUNT]))
+        found = take_step(method, 2 * step + 1)
+        cache.length = 0
+        torch.testing.assert_close(found, sum_alone(method), atol=1e-5, rtol=0)
+
+
+def test_a_constructor_that_reads_the_example_gives_its_own_values():
+    def loss(model, batch):
+        counts = (batch[0] > -1).sum(1)  # the same for all synthetic examples
+        return classify(model, (batch[0] / torch.FloatTensor(list(counts)), batch[1]))
+
+    method = start(loss)
+    torch.testing.assert_close(take_step(method, 0), sum_alone(method), atol=1e-5, rtol=0)
