@@ -131,8 +131,11 @@ class CallLog(TorchFunctionMode):
 
     def _describe_outer(self, tensor: Tensor) -> Hashable:
         """A graph reads the memory of such a tensor, so its values may change."""
-        if self._place is None:
-            self._outer[id(tensor)] = tensor
         with torch._C.DisableTorchFunction():
+            recorder = get_recorder()
+            if not torch._C._has_storage(tensor) or (recorder and recorder.find_sources(tensor) & EXAMPLE):
+                return object()  # it comes from a call that the log has not seen, as in TorchScript
+            if self._place is None:
+                self._outer[id(tensor)] = tensor
             hooks = tensor._backward_hooks
             return object() if hooks else (id(tensor), tensor.data_ptr(), tensor.shape, tensor.requires_grad)

@@ -203,7 +203,9 @@ class GraphEngine:
         if not expected.obstacle and any(storage() is not None for storage in recording.storages):
             self._trace(graph.single, 0, expected.outcomes, state)  # it replaces the latest values, but not a log
             if _is_any_alive(recording.storages):
-                return None
+                calls = CallLog()  # a logged result, such as a grad_fn, may be what holds them
+                if _is_any_alive(recording.storages):
+                    return None
         if expected.obstacle:  # only its conditions count
             return recording.outer if trace.conditions[: len(expected.conditions)] == expected.conditions else None
         if trace.obstacle or not _has_same_end(recording, graph):

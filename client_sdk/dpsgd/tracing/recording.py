@@ -135,6 +135,7 @@ class Recorder(TorchDispatchMode):
                 yield
         finally:
             _current.reset(token)
+            self._known.clear()  # the recorder may outlive its trace, which would look like a log of the task's
 
     def refuse(self, reason: str) -> NoReturn:
         """End the recording."""

@@ -241,6 +241,7 @@ ACCEPTED = {
     "squeeze in place": (lambda m, x, _: m.first(x).squeeze_().unsqueeze_(0), []),
     "inference mode": (lambda m, x, _: m.first(torch.inference_mode()(torch.atan)(x).clone()), []),
     "distribution": (lambda m, x, _: torch.distributions.Normal(m.first(x), 2.0).log_prob(x), []),
+    "grad_fn": (lambda m, x, _: hidden if (hidden := m.first(x)).grad_fn else x, []),
     "shared tensors": (use_shared_tensors, []),
 }
 

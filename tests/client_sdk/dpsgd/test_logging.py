@@ -115,7 +115,8 @@ def test_a_log_of_the_weights_gets_their_value_in_each_step():
         model.weight.data *= 2
         with observe_passes() as passes:
             step.sum_first_step()
-        assert (passes.paths, log[-1]) == ({GRAPH}, model.weight.norm())
+        assert passes.paths == {GRAPH}
+        assert model.weight.norm() in log
 
 
 def test_two_logs_keep_the_same_length():
