@@ -2015,7 +2015,7 @@ MUTATIONS = {
     ),
     "trial-with-equal-examples": Mutation(
         "GraphEngine._find_obstacle",
-        "test_a_faulty_rule_never_gets_the_records",
+        "test_a_value_that_bypasses_the_recorder_is_noticed",
         "_change_values(graph.single)",
         "graph.single",
     ),
@@ -2026,7 +2026,7 @@ MUTATIONS = {
         "partial(randomize, ",
     ),
     "changed-calls-unnoticed": Mutation(
-        "CallLog.matches", "test_a_graph_freezes_nothing", "return is_same", "return True"
+        "CallLog.matches", "test_a_comparison_of_calls_misses_no_change", "return is_same", "return True"
     ),
     "later-log-unnoticed": Mutation("engine._clear_kept", "test_a_log_that_starts_in_a_later_round_gets_each_example"),
     "log-in-a-graph": Mutation(

@@ -73,7 +73,8 @@ def test_training_logs_each_example_once(name):
     (note, expected), log = LOGS[name], []
     loss, silent = make_loss(note, log), make_loss(lambda *_: None, None)
     path = choose(loss)
-    assert find_plan(MODEL, DATA, Losses(loss, None)).path == LOOP
+    plan = find_plan(MODEL, DATA, Losses(loss, None))
+    assert (plan.path, "logging" in plan.reason) == (LOOP, True), plan.reason
     plans, expected_sums = {}, sum_clipped(silent, choose(silent), {})
     for _ in range(2):  # the first step also logs the synthetic examples of its trial
         log.clear()

@@ -10,6 +10,7 @@ from foedus.client_sdk.dpsgd.graph.engine import GraphEngine
 from foedus.client_sdk.dpsgd.loading.sampling import GRAPH
 from foedus.client_sdk.dpsgd.paths.clipper import GraphClipper
 from foedus.client_sdk.dpsgd.step import DpSgd
+from foedus.client_sdk.dpsgd.tracing.recording import get_recorder
 from foedus.client_sdk.task import DpSgdParameters
 from foedus.client_sdk.training.loading import CPU, Batches
 from foedus.plan import ExamplePrivacy
@@ -142,6 +143,25 @@ def test_a_graph_freezes_nothing(change):
 
 def classify(model, batch):
     return functional.cross_entropy(model(batch[0]) / model.temperature, batch[1])
+
+
+@pytest.mark.parametrize("change", ["attribute", "buffer", "new buffer", "hook", "argument", "hook of a weight"])
+def test_a_comparison_of_calls_misses_no_change(change):
+    def loss(model, batch):
+        is_traced.append(get_recorder() is not None)
+        scores = model(batch[0]) * model.scale / model.temperature
+        return functional.cross_entropy(scores, batch[1], label_smoothing=settings.smoothing)
+
+    settings, is_traced = SimpleNamespace(smoothing=0.0), []
+    method = start(loss)
+    take_step(method, 0)
+    is_traced.clear()
+    before = take_step(method, 1)
+    assert is_traced == [False]
+    CHANGES[change](method, settings)
+    after = take_step(method, 2)
+    torch.testing.assert_close(after, sum_alone(method), atol=1e-5, rtol=0)
+    assert (after - before).norm() > 0.01
 
 
 def test_an_annealed_number_needs_no_new_check(checks):
