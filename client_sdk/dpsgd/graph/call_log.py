@@ -77,6 +77,9 @@ class CallLog(TorchFunctionMode):
 
     def __torch_function__(self, func: Any, _types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs, place = kwargs or {}, self._place
+        if place is None and torch._C._are_functorch_transforms_active():  # the task's own vmap or grad
+            self._calls.append((object(), None))
+            return func(*args, **kwargs)
         call = func, torch.is_grad_enabled(), self._describe(args), kwargs and self._describe(list(kwargs.items()))
         if place is None:
             result = func(*args, **kwargs)

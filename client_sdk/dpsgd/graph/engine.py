@@ -42,6 +42,7 @@ from .tracer import Recording, Tracer, list_outputs
 
 NUM_SLOT_TRIALS = 8
 NO_EXAMPLE = "no synthetic example suits the task"
+_LOGS = "the model or the loss collects its examples' tensors, as for logging"
 _MOST_NODES = 1 << 14  # in all graphs of a shape, roughly
 _MOST_COPIED = 1 << 16  # values of an outer tensor that a CUDA graph takes as an input, so that it may be replaced
 
@@ -196,7 +197,7 @@ class GraphEngine:
         expected, calls = graph.trace, CallLog()
         self._traces.pop(graph, None)
         if expected.obstacle and not expected.outcomes:  # all examples run alone, but the next round tries again
-            return {} if graph in self._discovered else None
+            return {} if graph in self._discovered or expected.obstacle == _LOGS else None  # a trace would be logged
         state = self._traced.save_state()
         recording = replace(self._trace(graph.single, 0, expected.outcomes, state, expected, calls.record), values=None)
         trace = recording.trace
@@ -286,7 +287,7 @@ class GraphEngine:
             # The first call may have filled a cache of the task's, which is an outer tensor from now on.
             recording = self._trace(single, 0, outcomes, state)
             if _is_any_alive(kept):
-                recording.trace.obstacle = "the model or the loss collects its examples' tensors, as for logging"
+                recording.trace.obstacle = _LOGS
         min_frozen = traced.cache.parts.min_weights if traced.cache else None
         graph = ExampleGraph(recording.trace, single, self._device, trains=traced.trains, min_frozen=min_frozen)
         graph.is_positive = is_positive
