@@ -15,8 +15,13 @@ from torch import Tensor
 
 # The sources of a buffer's values, as bits. ``STATE`` is a buffer of the model, and ``OTHER`` any other outer tensor.
 EXAMPLE, RANDOM, TRAINED, FROZEN, STATE, OTHER = (1 << bit for bit in range(6))
-WEIGHTS = TRAINED | FROZEN
+WEIGHTS, CHANGING = TRAINED | FROZEN, TRAINED | RANDOM
 _NEARBY = 32  # nodes
+
+
+def is_cacheable(sources: int) -> bool:
+    """Return whether frozen layers have computed a buffer from the example, and nothing that changes has a part."""
+    return sources & (EXAMPLE | FROZEN | CHANGING) == EXAMPLE | FROZEN
 
 
 class View(NamedTuple):
