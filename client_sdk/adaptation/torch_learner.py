@@ -23,10 +23,11 @@ from ..config.devices.memory import free_bytes
 from ..data.people.copies import CopyFinder, choose_row_rule, has_likely_copies
 from ..data.people.split import _select
 from ..dpsgd.encoder_cache.augmentation import is_augmented
+from ..dpsgd.encoder_cache.calls import CachedCalls
 from ..dpsgd.encoder_cache.encoders import hash_base
 from ..dpsgd.encoder_cache.store import OutputStore
 from ..dpsgd.gradients.model_state import frozen_statistics
-from ..dpsgd.graph.frozen_outputs import FrozenOutputs, open_cache
+from ..dpsgd.graph.frozen_outputs import open_cache
 from ..dpsgd.loss.empty_means import skip_empty_means
 from ..dpsgd.loss.weight_rules import WeightRules, read_plan_weights
 from ..dpsgd.passes.meter import MemoryMeter
@@ -67,7 +68,7 @@ class TorchLearner:
         self._is_mean: dict[bool, bool] = {}
         self._physical_batch = 0
         self._outputs = OutputStore(task.encoder_cache_bytes)
-        self._caches: dict[nn.Module, FrozenOutputs | None] = {}
+        self._caches: dict[nn.Module, CachedCalls | None] = {}
 
     @cached_property
     def _data(self) -> Any:
@@ -245,11 +246,12 @@ class TorchLearner:
     def _call_cached(self, function: BatchFunction, base: bytes, module: nn.Module, batch: Any) -> Any:
         """Call a function of a batch, with the work of frozen layers taken from the cache."""
         if module not in self._caches:
-            self._caches[module] = open_cache(module, self._outputs, base)
+            opened = open_cache(module, self._outputs, base)
+            self._caches[module] = opened.open_calls(by_row=True) if opened else None
         cache = self._caches[module]
         if cache is None:
             return function(module, batch)
-        with frozen_statistics(module), nullcontext() if self._is_augmented else cache.attach("rows", by_row=True):
+        with frozen_statistics(module), nullcontext() if self._is_augmented else cache.attach():
             return function(module, batch)
 
     @cached_property

@@ -23,6 +23,7 @@ from ...metrics.reported import flatten_metrics
 from ..config.cluster import Precision
 from ..config.data_rules import get_data_rules
 from ..data.people.identifiers import People
+from ..dpsgd.encoder_cache.calls import StaleCourse
 from ..dpsgd.gradients.model_state import ModelState
 from ..dpsgd.gradients.provenance import force_eager
 from ..dpsgd.graph.frozen_outputs import FrozenOutputs
@@ -300,13 +301,13 @@ class SeparateEvaluation:
         """Return the metrics of a batch with copies of one example, or raise what the task raises."""
         subset: Any = Subset(self.examples, [index] * copies)  # type: ignore[arg-type]
         single = Batches(subset, copies, self._batches.collate, self._batches.device)
-        # The index keeps examples apart that differ only in what the model is not given, such as their labels.
-        caching = self._cache.attach("private evaluation", example=index) if self._cache else nullcontext()
+        caching = self._cache.attach_alone(index) if self._cache else nullcontext()
         try:
-            with module_mode(self._module, training=False), torch.no_grad(), caching:
+            with suppress(StaleCourse), module_mode(self._module, training=False), torch.no_grad(), caching:
                 return self._run_pass(lambda module: evaluator._measure_separately(module, single)).metrics
         finally:
             self._state.restore()
+        return self.attempt(index, evaluator, copies)
 
     def _run_pass(self, measure: Callable[[nn.Module], T]) -> T:
         def measure_publicly(module: nn.Module) -> T:

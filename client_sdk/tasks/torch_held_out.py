@@ -58,7 +58,7 @@ class TaskEvaluation:
             return Measurement(num_examples=0, metrics={})
         with self._borrow(model) as module, module_mode(module, training=False), torch.no_grad():
             cache = self._open_cache(module, model)
-            with cache.attach("evaluation") if cache else nullcontext():
+            with cache.open_calls().attach() if cache else nullcontext():
                 return self.task.measured(module, examples, self.task.checked_device, check)
 
     @contextmanager

@@ -3,15 +3,20 @@
 from __future__ import annotations
 
 import weakref
+from collections.abc import Sequence
 from functools import partial
+from itertools import islice, takewhile
 
 import torch
 from torch import Tensor, nn
+from torch.nn.modules.dropout import _DropoutNd
 
 from ....models.frozen_base import hash_tensors
 from ....models.modelfile import Model
 from ..checks.digests import describe_settings, hash_batch, hash_module
+from ..tracing.nodes import FROZEN, TRAINED
 
+MOST_HASHED = 4096  # values of a tensor from outside the model, such as the mean of each channel
 MIN_WEIGHTS = 100_000  # fewer run about as fast as their inputs are hashed
 _MIN_SHARE = 0.1  # of the model's weights; skipping fewer is not worth the memory
 
@@ -24,8 +29,12 @@ class FrozenParts:
         base: The result of ``hash_base`` for these weights. Without it, they are hashed.
 
     Attributes:
-        tensors: The IDs of the frozen parameters and of the frozen modules' other tensors.
+        tensors: The frozen parameters, and the frozen modules' other tensors.
+        places: The place of each in that list, by the ID of its storage.
+        sources: The sources of these and of the trainable parameters, likewise.
+        names: The name of each module.
         min_weights: A pass is cached only if it skips this many.
+        has_encoder: Whether one frozen module has so many, or the layers before the first trainable one do.
         digest: Identifies the frozen layers' weights and attributes, and the settings that the task's code can read.
 
     Raises:
@@ -34,13 +43,38 @@ class FrozenParts:
 
     def __init__(self, model: nn.Module, base: bytes) -> None:
         self.model = model
-        parts = find_frozen_parts(model)
+        self._parts = parts = find_frozen_parts(model)
         weights = {name: one for name, one in model.named_parameters() if not one.requires_grad}
-        self.tensors = set(map(id, [*weights.values(), *(one for part in parts for one in list_state(part))]))
+        self.tensors = [*weights.values(), *(one for part in parts for one in list_state(part))]
+        self.places = {find_storage(tensor): place for place, tensor in enumerate(self.tensors)}
+        trained = (find_storage(one) for one in model.parameters() if one.requires_grad)
+        self.sources = dict.fromkeys(self.places, FROZEN) | dict.fromkeys(trained, TRAINED)
+        self.names = {module: name for name, module in model.named_modules()}
         self.min_weights = max(MIN_WEIGHTS, _MIN_SHARE * count_weights(model))
+        first = takewhile(lambda one: not any(w.requires_grad for w in one.parameters(False)), model.modules())
+        counts = sum(count_weights(one) for one in first if not one._modules), *map(count_weights, parts)
+        self.has_encoder = max(counts) >= self.min_weights
         digests = [base] if base else [hash_batch(weight.cpu()) for weight in weights.values()]
         digests += [hash_module(part, parameters=False) for part in parts]
         self.digest = hash_batch([digests, describe_settings()])
+
+    def list_encoders(self, parts: Sequence[nn.Module] | None = None) -> list[nn.Module]:
+        """Return the outermost frozen modules that can be skipped as a whole, having no hooks or active dropout."""
+        encoders = []
+        for part in self._parts if parts is None else parts:
+            is_open = type(part).forward is nn.Module.forward or "forward" in vars(part)
+            for layer in islice(part.modules(), 1, None):
+                is_open |= bool(layer._forward_hooks or layer._forward_pre_hooks)
+                is_open |= layer.training and isinstance(layer, _DropoutNd) and layer.p > 0
+            encoders += self.list_encoders(find_frozen_parts(part)) if is_open else [part]
+        return list(dict.fromkeys(encoders))
+
+
+def find_storage(tensor: Tensor) -> int:
+    """Return the ID of a tensor's storage."""
+    if type(tensor.data) is not Tensor or tensor.layout != torch.strided:  # quantised, for example
+        return id(tensor)
+    return int(tensor.untyped_storage()._cdata)
 
 
 def can_cache(model: nn.Module) -> bool:

@@ -49,7 +49,7 @@ class OutputStore:
 
     def __init__(self, max_bytes: int) -> None:
         self.max_bytes, self.nbytes, self._job, self._was_full = max_bytes, 0, 0, False
-        self.verdicts: dict[Hashable, Any] = {}
+        self.verdicts: dict[Hashable, bool] = {}
         self._entries: OrderedDict[bytes, _Entry] = OrderedDict()
         self._shared: weakref.WeakValueDictionary[Hashable, Any] = weakref.WeakValueDictionary()
 
@@ -75,7 +75,7 @@ class OutputStore:
 
     def add(self, key: bytes, output: Any, tensors: Sequence[Tensor]) -> None:
         """Keep an output if it fits. ``tensors`` are those that it holds."""
-        nbytes = sum(tensor.nbytes + _LEAF_BYTES for tensor in tensors)
+        nbytes = sum(tensor.nbytes + _LEAF_BYTES for tensor in tensors) or _LEAF_BYTES
         with _lock:
             _stores.add(self)
             self.pop(key)

@@ -8,17 +8,19 @@ from __future__ import annotations
 
 import hashlib
 import logging
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext, suppress
+from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from copy import copy
 
 import torch
 from torch import Tensor, nn
 
 from ....core.logs import log_event
 from ..checks.digests import UncacheableError, hash_batch, hash_rows
-from ..encoder_cache.encoders import FrozenParts, can_cache, list_state
+from ..encoder_cache.calls import CachedCalls, StaleCourse
+from ..encoder_cache.encoders import FrozenParts, can_cache, find_storage
 from ..encoder_cache.store import OutputStore
-from ..tracing.nodes import FROZEN, STATE, Outer
+from ..tracing.nodes import RANDOM, Outer
 from .frozen_nodes import FrozenNodes
 
 log = logging.getLogger(__name__)
@@ -39,16 +41,14 @@ class FrozenOutputs:
 
     def __init__(self, parts: FrozenParts, store: OutputStore) -> None:
         self.parts, self.store = parts, store
-        self._tensors = [*parts.model.parameters(), *list_state(parts.model)]
+        self._stale: Hashable = None
 
     def identify(self, nodes: FrozenNodes, outer: Outer, numbers: Sequence[float]) -> bytes:
         """Return a digest of all that the frozen nodes read besides the example."""
-        places = {tensor.untyped_storage()._cdata: place for place, tensor in enumerate(self._tensors)}
         read: list[object] = [self.parts.digest, nodes.digest, [numbers[index] for index in nodes.numbers]]
-        for buffer, sources in nodes.outer.items():
-            place = places.get(outer[buffer].untyped_storage()._cdata)
-            is_covered = sources == FROZEN or (sources == STATE and place is not None and self._is_frozen(place))
-            read.append(place if is_covered else outer[buffer].cpu())
+        for buffer in nodes.outer:
+            place = self.parts.places.get(outer[buffer].untyped_storage()._cdata)
+            read.append(outer[buffer].cpu() if place is None else place)
         if nodes.digest not in self.store.verdicts:
             self.store.verdicts[nodes.digest] = True
             log_event(log, "dp_sgd_encoders_cached", logging.INFO, operators=len(nodes.program.instructions))
@@ -76,8 +76,26 @@ class FrozenOutputs:
                     self.store.add(key, found[key], found[key])
         return [torch.stack(column) for column in zip(*(found[key] for key in keys), strict=True)]
 
-    def attach(self, _purpose: str, **_options: object) -> AbstractContextManager[None]:
-        return nullcontext()
+    def open_calls(self, *, by_row: bool = False) -> CachedCalls:
+        """Return the cache for calls of the model that are not private."""
+        return CachedCalls(self.parts, self.store, by_row=by_row)
 
-    def _is_frozen(self, place: int) -> bool:
-        return id(self._tensors[place]) in self.parts.tensors
+    @contextmanager
+    def attach_alone(self, example: Hashable, seed_1: Tensor | None = None) -> Iterator[None]:
+        """Cache the model's calls in a private pass of one example. ``seed_1`` is that of its random numbers.
+
+        ``example`` keeps examples apart that differ only in what the model is not given, such as their labels.
+
+        Raises:
+            StaleCourse: the caller must restore the model and repeat the block, which then does not raise this.
+        """
+        follows, self._stale = example != self._stale, None
+        seeds = {} if seed_1 is None else {find_storage(seed_1): RANDOM}
+        parts = copy(self.parts)
+        parts.sources = parts.sources | seeds
+        try:
+            with CachedCalls(parts, self.store, example, by_row=False, follows=follows).attach():
+                yield
+        except StaleCourse:
+            self._stale = example
+            raise
