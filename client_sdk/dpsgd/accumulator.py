@@ -8,6 +8,7 @@ import torch
 from torch import Tensor, nn
 
 from ...core.memory import is_out_of_memory
+from .encoder_cache.calls import StaleCourse
 from .gradients.model_state import ModelState, frozen_statistics
 from .loading.failures import release_frames
 from .loading.sampling import MicroBatch
@@ -57,6 +58,9 @@ def accumulate(
             states.append(ModelState(model, losses.loss, losses.example_losses, writes_frozen=writes_frozen))
         try:
             clipped = clip(part, bound)
+        except StaleCourse:
+            restore(part)
+            return [part]
         except Exception as error:
             if is_sharded and is_out_of_memory(error):
                 raise

@@ -199,7 +199,8 @@ def _map(function: Callable[[Tensor], Tensor], value: Any) -> Any:
 def is_checkpointed() -> bool:
     """Return whether activation checkpointing is active. It recomputes operations without taps or loops."""
     if _read_saved_tensor_hooks is not None:
-        return _read_saved_tensor_hooks(True) is not None
+        hooks = _read_saved_tensor_hooks(True)
+        return hooks is not None and not hasattr(hooks[0], "is_cached")  # the cache of frozen layers repeats nothing
     try:
         with torch.autograd.graph.disable_saved_tensors_hooks("saved tensor hooks are active"):
             return False

@@ -71,7 +71,9 @@ class TrainingPasses:
             raise ValueError(part.error)
         # An example draws the same random numbers here as it does in a graph.
         is_seeded = isinstance(self.clipper, SingleExampleClipper) and not self.is_alone and part.num_slots == 1
-        with ExampleRandomness(encode_seeds([part.seed])[0]) if is_seeded else nullcontext():
+        seed_1, cache = encode_seeds([part.seed])[0], self.cache if is_seeded and part.members else None
+        caching = cache.attach_alone(("training", int(part.members[0])), seed_1) if cache else nullcontext()
+        with ExampleRandomness(seed_1) if is_seeded else nullcontext(), caching:
             losses = self.runner.forward(self.losses, to_device(part.batch, self.device), part.num_slots)
         return losses if part.size else losses * 0
 
