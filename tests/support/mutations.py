@@ -377,28 +377,37 @@ MUTATIONS = {
     ),
     "unchecked-counts": Mutation("Counts.validate", "test_malformed_counts_leave_the_averages_and_name_the_site"),
     "cache-ignores-the-example": Mutation(
-        "EncoderCache.prepare", "test_only_changed_records_are_encoded_again", "scope + digest", "scope"
+        "FrozenOutputs.fetch", "test_only_changed_records_are_encoded_again", "(scope or b'') + digest", "scope or b''"
     ),
     "cache-ignores-the-encoder": Mutation(
-        "EncoderCache.prepare", "test_a_changed_encoder_does_not_reuse_outputs", "self.parts.digest + ", ""
+        "FrozenOutputs.identify", "test_a_changed_encoder_does_not_reuse_outputs", "self.parts.digest, ", ""
     ),
     "cache-stores-impure-calls": Mutation(
-        "Recorder.handle", "test_dropout_in_an_encoder_is_kept_by_default", "may_skip and is_pure", "may_skip"
+        "SkippingRecorder._dispatch", "test_an_encoder_with_a_side_effect_is_not_cached", "if is_random or", "if"
     ),
     "study-switches-to-the-head-late": Mutation(
         "_require_visible", "test_a_study_cannot_change_what_it_trains_after_a_result", "history.disclosures", "False"
     ),
     "cache-hides-reordered-rows": Mutation(
-        "Replay._keeps_rows", "test_a_model_that_sorts_its_batch_gets_sorted_rows", "provenance is None", "True"
+        "SkippingRecorder._dispatch", "test_rows_that_depend_on_their_batch_are_not_reused", "_REORDERS", "()"
     ),
-    "cache-trusts-an-untried-trace": Mutation(
-        "EncoderCache._record_alone",
-        "test_a_function_that_the_trace_cannot_see_turns_the_cache_off",
-        "trace.kind not in kinds",
-        "False",
+    "cache-trusts-an-opaque-kernel": Mutation(
+        "SkippingRecorder._dispatch",
+        "test_a_kernel_that_the_recorder_cannot_see_turns_the_cache_off",
+        "if is_opaque or",
+        "if",
     ),
-    "cache-reads-placeholders": Mutation(
-        "Replay.handle", "test_a_pass_that_departs_from_its_trace_is_computed_in_full", "self._run_skipped()", "pass"
+    "cache-follows-a-stale-course": Mutation(
+        "CachedCalls._follow",
+        "test_a_loss_without_a_graph_has_the_same_update_whatever_is_stored",
+        "recorder.digest == course.digest",
+        "True",
+    ),
+    "cache-repeats-a-part-of-a-private-pass": Mutation(
+        "CachedCalls._follow",
+        "test_an_example_whose_stored_call_is_stale_is_evaluated_from_the_start",
+        "self._example is None",
+        "True",
     ),
     "people-clipped-per-example": Mutation(
         "UnitClipper.add_gradients", "test_a_person_is_bounded_and_matches_reference", "self._sums is None", "True"
@@ -1941,10 +1950,10 @@ MUTATIONS = {
         "",
     ),
     "cache-keeps-substituted-values": Mutation(
-        "EncoderCache._record_alone",
+        "CachedCalls._record",
         "test_the_cache_keeps_nothing_of_a_record_with_a_bad_value",
-        ", check_indices(self.device)",
-        "",
+        "with check_indices(",
+        "with suppress() or (",
     ),
     "substituted-values-count": Mutation(
         "BoundsCheck.__exit__", "test_values_are_rejected_as_on_a_cpu", "self._replaced.values()", "()"

@@ -13,24 +13,22 @@ import numpy as np
 import pytest
 import torch
 from foedus.client_sdk.diagnostics.task_check import check_task
-from foedus.client_sdk.dpsgd.encoder_cache.runner import open_cache
 from foedus.client_sdk.dpsgd.encoder_cache.store import OutputStore, count_stored_bytes
-from foedus.client_sdk.dpsgd.loading.sampling import BATCHED, GRAPH, PoissonSampler
+from foedus.client_sdk.dpsgd.graph.frozen_outputs import FrozenOutputs
+from foedus.client_sdk.dpsgd.loading.sampling import GRAPH, LOOP, PoissonSampler
 from foedus.client_sdk.dpsgd.mechanism import GaussianNoise
-from foedus.client_sdk.dpsgd.passes.replay import Replayer
 from foedus.client_sdk.dpsgd.step import DpSgd
-from foedus.client_sdk.dpsgd.vmap.group import get_group, is_batched, unobserved
 from foedus.client_sdk.task import TrainingJob
 from foedus.client_sdk.tasks.torch_task import TorchTask
 from foedus.client_sdk.training.algorithm.runner import dp_sgd_parameters, train_model
 from foedus.client_sdk.training.conversion import module_to_model
 from foedus.plan import ExamplePrivacy, LocalTraining
-from observed_passes import observe_passes
+from observed_passes import hide_from_graph, observe_passes
 from plain_runs import plain_plan
 from torch import nn
 from torch.nn import functional
 from torch.nn.utils.rnn import pad_sequence
-from torch.overrides import TorchFunctionMode
+from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils.data import TensorDataset
 
 NUM, FEATURES, WIDTH, CLASSES, STEPS = 8, 256, 400, 3, 3
@@ -38,7 +36,7 @@ COMPUTED = Counter()  # records that an encoder has computed, outside and inside
 SYNTHETIC = Counter()  # likewise, all other rows
 MARK = 40.0  # the last feature of a record, which no synthetic example comes near
 CONTEXT = {}
-PATHS = pytest.mark.parametrize("batched", [False, True], ids=["vmap", "batched"])
+PATHS = pytest.mark.parametrize("batched", [False, True], ids=["loss", "example_losses"])
 
 
 @pytest.fixture(autouse=True)
@@ -57,25 +55,15 @@ def _count_steps_without_noise(monkeypatch):
     monkeypatch.setattr(PoissonSampler, "draw", begin_step)
     monkeypatch.setattr(DpSgd, "try_example", end_steps)
     monkeypatch.setattr(GaussianNoise, "add", lambda _self, total, *_, **__: total)
-    monkeypatch.setattr(Replayer, "replay", lambda *_: None)  # RowCounter cannot see a replayed pass
 
 
-def read_rows(values):
-    """Return the rows of a tensor for all slots of its pass."""
-    with unobserved():
-        values = get_group().unwrap(values) if is_batched(values) else values
-        return values.detach().float().reshape(-1, values.shape[-1]).numpy().copy()
+class RowCounter(TorchDispatchMode):
+    """Counts the rows that pass an encoder's first layer, without a record's copies in empty slots."""
 
-
-class RowCounter(TorchFunctionMode):
-    """Counts the rows that pass an encoder's first layer, without a record's copies in empty slots.
-
-    It does not see the operations that the cache skips.
-    """
-
-    def __torch_function__(self, func, _types, args=(), kwargs=None):
-        if func is functional.linear and args[1].shape == (WIDTH, FEATURES):
-            rows = read_rows(args[0])
+    def __torch_dispatch__(self, func, _types, args=(), kwargs=None):
+        values = [*args, *(kwargs or {}).values()]
+        if func is torch.ops.aten.addmm.default and values[2].shape == (FEATURES, WIDTH):
+            rows = values[1].float().numpy(force=True)
             is_record = rows[:, -1] > MARK / 3
             COMPUTED[CONTEXT["phase"]] += len({row.tobytes() for row in rows[is_record]})
             SYNTHETIC[CONTEXT["phase"]] += int((~is_record).sum())
@@ -115,30 +103,25 @@ def example_losses(model, batch):
     return functional.cross_entropy(model(*batch), batch[1], reduction="none")
 
 
-def refuse_vmap(model, batch):
-    if is_batched(batch[0]):
-        raise RuntimeError("this loss has to take the batched path")
-    return example_losses(model, batch)
-
-
 def make_task(model=Classifier, batched=True, train_data=make_data, **changes):
     return TorchTask(
         name="t",
         model=model,
         loss=lambda module, batch: example_losses(module, batch).mean(),
-        example_losses=refuse_vmap if batched else None,
+        example_losses=example_losses if batched else None,
         train_data=train_data,
         **changes,
     )
 
 
-def train(task, received=None, run="r", round=2, **settings):
+def train(task, received=None, run="r", round=2, rehearsed=lambda: None, **settings):
     """Return the update of one job, and the number of records that the encoder computed in its steps."""
     training = LocalTraining(**{"steps": STEPS, "batch_size": NUM, "learning_rate": 0.5} | settings)
     privacy = ExamplePrivacy(noise_multiplier=1.0, clip_norm=1.0)
     job = TrainingJob(run=run, round=round, site="s", seed=3, training=training, privacy=privacy)
     received = received or task.initial(1)
     dp_sgd_parameters(task, job)  # the rehearsal takes a step of its own
+    rehearsed()
     COMPUTED.clear()
     SYNTHETIC.clear()
     CONTEXT["phase"] = "trials"
@@ -162,7 +145,7 @@ def test_an_encoder_runs_once_per_record_over_steps_and_rounds(batched):
     with observe_passes() as passes:
         assert train_both(task) == NUM
         assert train_both(task) == 0
-    assert passes.paths == {BATCHED if batched else GRAPH}
+    assert passes.paths == {GRAPH}
 
 
 class Branching(Encoder):
@@ -170,27 +153,12 @@ class Branching(Encoder):
         return -features if bool((x[:, 0] > 0).any()) else features
 
 
-def test_records_that_take_different_branches_in_the_encoder_share_a_pass():
+def test_records_that_take_different_branches_in_the_encoder_are_all_cached():
     task = make_task(lambda: Classifier(Branching), batched=False)
-    assert train_both(task) == NUM
+    assert train_both(task) <= 2 * NUM  # each may try the graph of the other branch first
     with observe_passes(collisions=False) as passes:
         assert train(task)[1] == 0
-    assert [one.error for one in passes] == [None] * STEPS
-
-
-def test_rows_that_take_different_branches_are_encoded_in_groups_unless_they_are_private():
-    model, (x, y) = Classifier(Branching).eval(), make_data().tensors
-    x[:, 0] = y - 0.5
-    expected = torch.cat([model(row[None], None) for row in x])
-    calls = []
-    model.encoder.register_forward_pre_hook(lambda _module, inputs: calls.append(is_batched(inputs[0])))
-    with open_cache(model, OutputStore(1 << 30), torch.device("cpu")).attach("rows", by_row=True):
-        model(x, y)
-        with RowCounter():
-            COMPUTED.clear()
-            torch.testing.assert_close(torch.cat(list(map(model, x.split(1), y.split(1)))), expected)
-    assert COMPUTED.total() == 0
-    assert sum(calls) == 3  # a group that diverges, and one for each branch
+    assert passes.paths == {GRAPH}
 
 
 def test_texts_of_many_lengths_are_encoded_once():
@@ -209,23 +177,26 @@ def test_texts_of_many_lengths_are_encoded_once():
     assert SYNTHETIC.total() == 0  # each length is tried only once
 
 
-@PATHS
 @pytest.mark.parametrize("room", [0, 5, 100])
-def test_a_record_gets_the_bits_that_it_has_alone_whatever_is_stored(batched, room):
-    class Observed(Classifier):
+def test_a_record_gets_the_bits_that_it_has_alone_whatever_is_stored(monkeypatch, room):
+    class Scaled(Classifier):
         def forward(self, x, _y):
-            features = (self.encoder(x) * CONTEXT["scale"]).tanh()
-            if passes.current is not None and read_rows(x)[0, -1] == MARK:
-                passes.current.features = read_rows(features)
-            return self.head(features)
+            return self.head((self.encoder(x) * CONTEXT["scale"]).tanh())
 
-    task = make_task(Observed, batched, encoder_cache_bytes=count_earlier_bytes() + 1 + room * (4 * WIDTH + 1024))
+    def observe(*arguments, fetch=FrozenOutputs.fetch):
+        (features,) = fetch(*arguments)
+        if passes.current is not None:
+            passes.current.features = features.numpy().copy()
+        return [features]
+
+    monkeypatch.setattr(FrozenOutputs, "fetch", observe)
+    task = make_task(Scaled, encoder_cache_bytes=count_earlier_bytes() + 1 + room * (4 * WIDTH + 1024))
     encoder = task.load_module(task.initial(1)).encoder.eval()
-    for scale in (0.01, 0.02):  # the stored entries depart from their traces in the second round
+    for scale in (0.01, 0.02):  # the stored entries do not suit the second round
         CONTEXT["scale"] = scale
         alone = [(encoder(x[None]) * scale).tanh().numpy().tobytes() for x, _ in make_data()]
         with observe_passes() as passes:
-            train(task)
+            train(task, rehearsed=passes.clear)
         steps = [one for one in passes if one.error is None and hasattr(one, "features")]
         assert sum(len(one.members) for one in steps) == NUM * STEPS
         for one in steps:
@@ -290,36 +261,56 @@ MEAN = torch.full((FEATURES,), 0.1)
 
 def list_kept_shapes(task):
     entries = (entry.output for entry in task._cached.encoder_outputs._entries.values())
-    return [[tuple(tensor.shape) for tensor in entry.tensors] for entry in entries if hasattr(entry, "trace")]
+    return [[tuple(tensor.shape) for tensor in entry] for entry in entries if type(entry) is list]
 
 
 def test_only_the_input_of_the_first_trainable_layer_is_kept():
     task = make_task(Stages, batched=False)
     assert train_both(task) == NUM
-    assert list_kept_shapes(task) == [[(1, 10)]] * NUM
+    assert list_kept_shapes(task) == [[(10,)]] * NUM
 
 
-def test_a_pass_that_departs_from_its_trace_is_computed_in_full():
-    class Scheduled(Stages):
-        def pool(self, tokens):
-            return tokens.mean(1) * CONTEXT["scale"]
+class Scheduled(Stages):
+    def pool(self, tokens):
+        return tokens.mean(1) * CONTEXT["scale"]
 
+
+def test_records_are_encoded_again_when_a_number_of_the_frozen_layers_changes():
     task = make_task(Scheduled, batched=False)
     CONTEXT["scale"] = 1.0
     train(task)
     CONTEXT["scale"] = 2.0
-    assert train_both(task) == 2 * NUM  # one step in full, and one that records again
+    assert train_both(task) == NUM
 
 
-def test_a_function_that_the_trace_cannot_see_turns_the_cache_off():
-    class Opaque(Stages):
-        def pool(self, tokens):
-            with torch._C.DisableTorchFunction():  # as in a compiled extension
-                return tokens.mean(1)
+def test_a_loss_without_a_graph_has_the_same_update_whatever_is_stored():
+    def make_untraceable():
+        task = make_task(Scheduled, batched=False)
+        return replace(task, loss=hide_from_graph(task.loss))
 
-    task = make_task(Opaque, batched=False)
-    assert train_both(task) >= NUM * STEPS
-    assert not list_kept_shapes(task)
+    task = make_untraceable()
+    for scale in (1.0, 2.0):  # the stored calls do not suit the second round
+        CONTEXT["scale"] = scale
+        with observe_passes() as passes:
+            assert train_both(task) == NUM
+        assert passes.paths == {LOOP}
+    assert train_both(task) == 0
+
+
+def test_an_example_whose_stored_call_is_stale_is_evaluated_from_the_start():
+    def score(model, batches):
+        outputs = []
+        with model.head.register_forward_hook(lambda _head, _inputs, output: outputs.append(float(output[0, 0]))):
+            for batch in batches:
+                model(*batch)
+        return {"score": sum(outputs)}
+
+    task = make_task(Scheduled, False, test_data=make_data, metrics=score)
+    for scale in (1.0, 2.0):
+        CONTEXT["scale"] = scale
+        found, expected = (list(one.evaluate_examples(task.initial(0))) for one in (task, replace(task)))
+        assert found == expected
+        assert all(found)
 
 
 def test_a_frozen_tower_is_cached_after_a_trainable_one():
@@ -417,6 +408,11 @@ def test_the_weights_of_a_trial_do_not_reach_private_evaluation(mode):
         assert [one["score"] for one in task.evaluate_examples(model)] == pytest.approx(expected, abs=1e-5)
 
 
+def test_the_records_of_people_are_encoded_once():
+    task = make_task(batched=False, person=lambda example: int(example[1]))
+    assert [train_both(task, batch_size=CLASSES) for _ in range(2)] == [NUM, 0]
+
+
 def test_only_changed_records_are_encoded_again():
     data = make_data()
     task = make_task(train_data=lambda: data)
@@ -486,7 +482,7 @@ def is_rare(x):
 
 
 @pytest.mark.parametrize("effect", ["draws", "edits input", "sets attribute", "reads head"])
-def test_a_call_with_side_effects_is_not_cached(effect):
+def test_a_rare_side_effect_of_an_encoder_is_kept(effect):
     class Impure(Encoder):
         def finish(self, features, x):
             if not is_rare(x):
@@ -504,7 +500,7 @@ def test_a_call_with_side_effects_is_not_cached(effect):
             CONTEXT["head"] = self.head
             return self.head(self.encoder(x) + x[:, 1:2] + getattr(self.encoder, "extra", 0))
 
-    assert train_both(make_task(lambda: Reading(Impure), batched=False)) >= NUM + STEPS - 1
+    assert train_both(make_task(lambda: Reading(Impure), batched=False)) >= NUM
 
 
 @pytest.mark.parametrize("route", ["global", "attribute"])
@@ -573,19 +569,6 @@ def test_an_output_that_depends_on_the_longest_example_is_not_stored_from_a_batc
             return features[:, : WIDTH + (x[:, 0] > 0).long().max()]
 
     assert train_both(make_task(lambda: Classifier(Trimming))) >= NUM
-
-
-def test_a_model_that_sorts_its_batch_gets_sorted_rows():
-    class Sorted(Classifier):
-        def forward(self, x):
-            return self.head(self.encoder(x[x[:, 0].argsort()]))
-
-    model = Sorted().eval()
-    x, _ = make_data().tensors
-    x[:4, 0] = torch.arange(4)  # the trial, which has four rows, does not notice the sorting
-    expected = model(x)
-    with open_cache(model, OutputStore(1 << 30), torch.device("cpu")).attach("rows", by_row=True):
-        torch.testing.assert_close(model(x), expected)
 
 
 def count_earlier_bytes():

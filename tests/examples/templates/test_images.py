@@ -134,8 +134,8 @@ def test_the_cache_keeps_the_input_of_the_head_and_changes_no_update(template, t
     update, expected = train(task), train(replace(task, encoder_cache_bytes=0))
     assert np.linalg.norm(update - expected) < 1e-3 * np.linalg.norm(expected)
     entries = [entry.output for entry in task._cached.encoder_outputs._entries.values()]
-    shapes = [[tensor.shape for tensor in entry.tensors] for entry in entries if hasattr(entry, "trace")]
-    assert shapes == [[torch.Size([1, width])]] * len(task.train_data())
+    shapes = [[tensor.shape for tensor in entry] for entry in entries if type(entry) is list]
+    assert shapes == [[torch.Size([width])]] * len(task.train_data())
 
 
 @pytest.mark.slow

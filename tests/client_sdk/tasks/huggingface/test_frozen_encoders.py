@@ -1,5 +1,6 @@
 """Head-only tasks, and the cache of frozen encoder outputs on transformers models."""
 
+from collections import defaultdict
 from dataclasses import replace
 
 import foedus
@@ -10,12 +11,14 @@ import pytest
 import torch
 import transformers
 from foedus import huggingface_task
+from foedus.client_sdk.dpsgd.encoder_cache.store import OutputStore
 from foedus.client_sdk.dpsgd.mechanism import GaussianNoise
-from foedus.client_sdk.dpsgd.vmap.group import unobserved
 from foedus.client_sdk.task import TrainingJob
 from foedus.client_sdk.training.conversion import module_to_layout, without_weights
 from foedus.errors import ConfigError
 from foedus.plan import ExamplePrivacy, LocalTraining
+from observed_passes import observe_passes
+from torch.utils._python_dispatch import TorchDispatchMode
 
 NUM, STEPS, LAYERS = 6, 3, 3
 WIDE = {"hidden_size": 128, "intermediate_size": 256}  # large enough to be cached
@@ -54,6 +57,23 @@ def test_head_only_is_refused_with_adapters_or_without_a_head(tmp_path, conflict
         make_task(tmp_path, head_only=True, **conflict)
 
 
+class BlockCounter(TorchDispatchMode):
+    """Counts the products in the first block's feed-forward layer, without those of traces and trials."""
+
+    def __init__(self, task, passes=None):
+        super().__init__()
+        layers = (layer for layer in task.fresh().modules() if isinstance(layer, torch.nn.Linear))
+        self._first = next(layer.weight[:2, :8] for layer in layers if layer.out_features == 256)
+        self._passes, self.count = passes, 0
+
+    def __torch_dispatch__(self, func, _types, args=(), kwargs=None):
+        if func.overloadpacket in (torch.ops.aten.mm, torch.ops.aten.addmm):
+            weight = [one for one in (*args, *(kwargs or {}).values()) if torch.is_tensor(one)][-1]
+            is_first = weight.shape[1] == 256 and torch.allclose(weight.T[:2, :8].float(), self._first, 0.01)
+            self.count += is_first and (self._passes is None or self._passes.current is not None)
+        return func(*args, **(kwargs or {}))
+
+
 def lora(*modules):
     return {"peft_config": peft.LoraConfig(target_modules=list(modules), layers_to_transform=[LAYERS - 1])}
 
@@ -74,53 +94,55 @@ CASES = {
 def test_frozen_blocks_run_once_per_record(tmp_path, monkeypatch, case):
     name, arguments = CASES[case]
     save_model(tmp_path, name, **WIDE)
-    task, rows = make_task(tmp_path, name, **arguments), []
+    task = make_task(tmp_path, name, **arguments)
     monkeypatch.setattr(GaussianNoise, "add", lambda _self, total, *_, **__: total)
-    # Count the rows in the first block's feed-forward layer. A hook would prevent caching.
-    forward = torch.nn.Linear.forward
-    first = next(m.weight for m in task.fresh().modules() if isinstance(m, torch.nn.Linear) and m.out_features == 256)
-
-    def count_rows(layer, x):
-        if layer.out_features == 256 and torch.equal(layer.weight, first):
-            rows.append(len(x))
-        return forward(layer, x)
 
     def train(task, steps, number=1):
         privacy = ExamplePrivacy(noise_multiplier=1.0, clip_norm=1.0)
         training = LocalTraining(steps=steps, batch_size=NUM, learning_rate=0.5)
         job = TrainingJob(run="r", round=number, site="s", seed=3, training=training, privacy=privacy)
         task.private_terms(job)  # checks the task once, on synthetic examples
-        rows.clear()
-        return task.train_privately(initial, job).model.trainable_D - initial.trainable_D, sum(rows)
+        with observe_passes() as passes, BlockCounter(task, passes) as counter:
+            return task.train_privately(initial, job).model.trainable_D - initial.trainable_D, counter.count
 
     initial = task.initial(0)
-    monkeypatch.setattr(torch.nn.Linear, "forward", count_rows)
     update, first_round = train(task, STEPS)
-    assert first_round > 0
+    assert first_round == NUM
     assert train(task, STEPS, 2)[1] == 0
+    entries = [one.output for one in task._cached.encoder_outputs._entries.values() if type(one.output) is list]
+    assert [len(entry) for entry in entries] == [3 if case == "llama-lora" else 1] * NUM
     expected, _ = train(replace(task, encoder_cache_bytes=0), STEPS)
     assert np.linalg.norm(update - expected) < (0.03 if "bf16" in case else 1e-4) * np.linalg.norm(expected)
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("case", CASES)
+def test_exact_evaluation_runs_the_frozen_blocks_once(tmp_path, case):
+    name, arguments = CASES[case]
+    save_model(tmp_path, name, **WIDE)
+    task = make_task(tmp_path, name, **arguments)
+    task = replace(task, test_data=task.train_data)
+    initial = task.initial(0)
+    with BlockCounter(task) as first:
+        expected = task.evaluate(initial).metrics
+    with BlockCounter(task) as second:
+        assert task.evaluate(initial).metrics == expected
+    assert first.count > second.count == 0
+    assert replace(task, encoder_cache_bytes=0).evaluate(initial).metrics == pytest.approx(expected, rel=1e-5)
+
+
+@pytest.mark.slow
 def test_a_private_simulation_reuses_outputs_over_rounds(tmp_path, monkeypatch):
     save_model(tmp_path, "bert", **WIDE, **DROPOUT)
-    forward, calls = transformers.BertModel.forward, []
+    add, sizes = OutputStore.add, defaultdict(list)
 
-    def count_calls(model, *args, **kwargs):
-        with unobserved():
-            if (model.embeddings.LayerNorm.weight == 1).all():  # a synthetic trial has random weights
-                calls.append(None)
-        return forward(model, *args, **kwargs)
+    def note_size(store, key, output, tensors):
+        sizes[store].extend([sum(map(torch.numel, output))] if type(output) is list else [])
+        add(store, key, output, tensors)
 
-    def simulate(steps):
-        calls.clear()
-        sites = {name: make_task(tmp_path, head_only=True, independent_examples=False) for name in ("a", "b")}
-        training = {"steps": steps, "batch_size": NUM}
-        privacy = {"target_epsilon": 8.0, "tune": "auto"}
-        foedus.simulate(sites, rounds=3, training=training, privacy=privacy)
-        return len(calls)
-
-    monkeypatch.setattr(transformers.BertModel, "forward", count_calls)
+    monkeypatch.setattr(OutputStore, "add", note_size)
     monkeypatch.setattr("foedus.simulations.simulation.require_sound_tasks", lambda *_: None)  # its sample is random
-    assert 2 * NUM <= simulate(1) == simulate(5)
+    sites = {name: make_task(tmp_path, head_only=True, independent_examples=False) for name in ("a", "b")}
+    privacy = {"target_epsilon": 8.0, "tune": "auto"}
+    foedus.simulate(sites, rounds=3, training={"steps": 3, "batch_size": NUM}, privacy=privacy)
+    assert [one for one in sizes.values() if len(one) > 1] == [[WIDE["hidden_size"]] * NUM] * 2  # a rehearsal has one
