@@ -1883,7 +1883,7 @@ MUTATIONS = {
     "changed-code-keeps-its-graph": Mutation(
         "GraphEngine._trace_again",
         "test_a_graph_freezes_nothing",
-        "trace.obstacle or not (trace.forward or _has_same_end(recording, graph))",
+        "trace.obstacle or not _has_same_end(recording, graph)",
         "False",
     ),
     "person-added-in-order-of-passes": Mutation(
@@ -2037,7 +2037,12 @@ MUTATIONS = {
     "changed-calls-unnoticed": Mutation(
         "CallLog.matches", "test_a_comparison_of_calls_misses_no_change", "return is_same", "return True"
     ),
-    "later-log-unnoticed": Mutation("engine._clear_kept", "test_a_log_that_starts_in_a_later_round_gets_each_example"),
+    "later-log-unnoticed": Mutation(
+        "GraphEngine._trace_again",
+        "test_a_log_that_starts_in_a_later_round_gets_each_example",
+        "_is_any_alive(recording.storages)",
+        "False",
+    ),
     "log-in-a-graph": Mutation(
         "GraphEngine._build", "test_training_logs_each_example_once", "_is_any_alive(kept)", "False"
     ),
