@@ -278,7 +278,8 @@ class TrialPlanner(Planner):
         passes = self.passes
         try:
             run = prepare()
-            with CostMeter(passes.device, is_graph=path == GRAPH) as meter:
+            meter = CostMeter(passes.device, is_graph=path == GRAPH)
+            with meter:
                 run()
         except Exception as error:  # noqa: BLE001  (the task may reject synthetic values)
             release_frames(error)
