@@ -14,12 +14,14 @@ from ..training.rng import seed_everything
 from .loss.losses import Losses
 from .paths.clipper import Clipper, GhostClipper, GraphClipper
 from .paths.index_bounds import check_indices
+from .tracing.shards import Shards
 
 
 class Runner:
     """Runs a model in one process. A cluster overrides the methods with collective ones."""
 
     is_sharded = False
+    shards = Shards()
     rank = 0
 
     def __init__(self, model: nn.Module) -> None:
@@ -45,9 +47,9 @@ class Runner:
             return losses(self.model, batch, size)
 
     def without_ranks(self) -> Runner:
-        """Return a runner for trials in which the other replicas take no part. The model must not be sharded."""
+        """Return a runner for trials in which only the ranks that shard this model take part."""
         alone = copy.copy(self)
-        vars(alone).update(any=bool)
+        vars(alone).update(any=lambda flag: any(self.shards.gather(flag)))
         return alone
 
     def any(self, flag: bool) -> bool:

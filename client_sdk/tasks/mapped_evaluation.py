@@ -24,6 +24,7 @@ from ..dpsgd.loading.stacks import list_stackable, stack
 from ..dpsgd.passes.fixed import FixedPass, Stack, divide_pass
 from ..dpsgd.passes.planning import TrialPlanner
 from ..dpsgd.passes.slots import Demand, draw_slots
+from ..dpsgd.tracing.shards import Shards
 from ..training.attention_masks import keep_attention_masks
 from ..training.batch_types import map_batch
 from ..training.loading import CPU, Batches
@@ -47,6 +48,7 @@ class EvaluationPasses:
     roots: Sequence[object] = ()
     open_trial: Callable[[], AbstractContextManager[None]] = nullcontext
     trains = False
+    shards = Shards()
 
     def save_state(self) -> ModelState:
         return ModelState(self.model, *self.roots)

@@ -16,7 +16,9 @@ from ...training.batch_types import batch_leaves
 from ...training.schedule import Indices
 from ..gradients.provenance import list_tensors
 from ..paths.clipping import full_precision
+from ..tracing.collectives import COLLECTIVES
 from ..tracing.nodes import Outer, Trace
+from ..tracing.shards import Shards
 from .program import Instruction, Memory, Program
 from .slot_rules import ELEMENTWISE
 
@@ -41,7 +43,7 @@ def find_tolerance(trace: Trace) -> float:
     return 0.2 if any(layout.dtype in _HALF for layout in trace.layouts) else 0.02
 
 
-def matches(found: Any, expected: Any, size: int, tolerance: float) -> bool:
+def matches(found: Any, expected: Any, size: int, tolerance: float, shards: Shards) -> bool:
     """Return whether the first of a pass's slots has the results that its example has alone."""
     references = list_tensors(batch_leaves(expected))
     rows = found.values() if _holds_gradients(found) else list_tensors(batch_leaves(found))
@@ -53,11 +55,13 @@ def matches(found: Any, expected: Any, size: int, tolerance: float) -> bool:
             else:
                 is_first_B = torch.arange(size, device=reference.device) == 0
                 values = values_B.select(is_first_B).weighted_sum(is_first_B.to(values_B.squared_norms().dtype))
+            values = values if values.shape == reference.shape else shards.select_checked(values)
             values, reference = (one.float().nan_to_num(0, 0, 0) for one in (values, reference))
             distances.append(float(torch.linalg.vector_norm(values - reference)))
             norms.append(float(torch.linalg.vector_norm(reference)))
     floor = _NEGLIGIBLE * math.hypot(*norms)
-    return all(distance <= tolerance * (norm + floor) for distance, norm in zip(distances, norms, strict=True))
+    is_close = all(distance <= tolerance * (norm + floor) for distance, norm in zip(distances, norms, strict=True))
+    return all(shards.gather(is_close))
 
 
 def _holds_gradients(result: Any) -> bool:
@@ -119,7 +123,7 @@ def _is_extended(size: int, stride: int) -> bool:
     return size > 1 and stride > 0
 
 
-def find_slot_classes(program: Program, trials: Iterable[Callable[[], Memory]], first: int) -> Indices:
+def find_slot_classes(program: Program, trials: Iterable[Callable[[], Memory]], first: int, shards: Shards) -> Indices:
     """Return the class of each slot. Each trial has one example in all slots.
 
     Two must have finite outputs, beginning with the ``first``.
@@ -127,16 +131,17 @@ def find_slot_classes(program: Program, trials: Iterable[Callable[[], Memory]], 
     comparison, num_finite = _Comparison(program.size), 0
     for prepare in trials:
         try:
-            with comparison:
-                outputs = program.run(prepare(), comparison.watch)
+            with comparison, shards.open_pass(prepare()) as memory:
+                outputs = program.run(memory, comparison.watch)
         except Exception as error:  # an operator without a rule may reject synthetic values
             if is_out_of_memory(error):
                 raise
             continue
-        if comparison.has_scalar_tail or comparison.classes.max() == program.size - 1:
+        if any(shards.gather(comparison.has_scalar_tail or comparison.classes.max() == program.size - 1)):
             return np.arange(program.size)
         num_finite += is_finite(outputs[first:])
-    return comparison.classes if num_finite > 1 else np.arange(program.size)
+    by_rank = shards.gather(comparison.classes if num_finite > 1 else np.arange(program.size))
+    return np.unique(by_rank, axis=1, return_inverse=True)[1].reshape(-1)
 
 
 class _Comparison(TorchDispatchMode):
@@ -172,7 +177,7 @@ class _Comparison(TorchDispatchMode):
         return values_B[self._firsts.to(values_B.device)] if self.classes.any() else values_B[:1].expand_as(values_B)
 
     def _is_repeatable(self, instruction: Instruction, memory: Memory, values_B: Tensor, read: Any) -> bool:
-        if instruction.node.writes:
+        if instruction.node.writes or instruction.node.func in COLLECTIVES.values():
             return not instruction.node.name.startswith(("scatter", "index", "_index"))
         again = dict(memory)
         instruction.run(again)

@@ -32,17 +32,19 @@ from ..paths.clipper import trainable_parameters
 from ..paths.clipping import full_precision
 from ..tracing.nodes import WEIGHTS, Outer, Trace
 from ..tracing.randomness import encode_seeds
+from ..tracing.shards import Shards
 from . import checks
 from .call_log import CallLog, Wrap
 from .cuda_graphs import CudaGraphs
 from .example_graph import Courses, ExampleGraph, Outcomes
 from .frozen_outputs import FrozenOutputs
-from .program import NUMBERS, Memory
+from .program import NUMBERS, Memory, Program
 from .tracer import Recording, Tracer, list_outputs
 
 NUM_SLOT_TRIALS = 8
 NO_EXAMPLE = "no synthetic example suits the task"
 _LOGS = "the model or the loss collects its examples' tensors, as for logging"
+_RANKS_DIFFER = "the ranks of the sharded model take different courses through its code"
 _MOST_NODES = 1 << 14  # in all graphs of a shape, roughly
 _MOST_COPIED = 1 << 16  # values of an outer tensor that a CUDA graph takes as an input, so that it may be replaced
 
@@ -58,6 +60,8 @@ class Traced(Protocol):
     def trains(self) -> bool: ...
     @property
     def cache(self) -> FrozenOutputs | None: ...
+    @property
+    def shards(self) -> Shards: ...
     def save_state(self) -> ModelState: ...
 
     @property
@@ -91,12 +95,19 @@ class _Binding:
     scope: bytes | None
 
 
+def _keep(loss: Any) -> Any:
+    return loss
+
+
 class GraphEngine:
-    """The graphs of one round. ``Courses`` and ``cuda_graphs`` outlive it."""
+    """The graphs of one round. ``Courses`` and ``cuda_graphs`` outlive it.
+
+    The ranks that shard a model must make the same calls, and get the same verdicts.
+    """
 
     def __init__(self, traced: Traced, cuda_graphs: CudaGraphs) -> None:
         self._traced, self._device, self._cuda_graphs = traced, traced.device, cuda_graphs
-        self._tracer = Tracer(traced.model, traced.device)
+        self._shards, self._tracer = traced.shards, Tracer(traced.model, traced.device, traced.shards)
         self._traces: dict[ExampleGraph, tuple[CallLog, Outer]] = {}
         self._bindings: dict[ExampleGraph, _Binding] = {}
         self._discovered: set[ExampleGraph] = set()
@@ -121,7 +132,7 @@ class GraphEngine:
             if place is None:
                 return route
             rank, key = rank * (1 + bool(key) + place - key) * max(1, abs(outcomes[place])), place + 1
-            if rank * min(len(route[0].trace.nodes), _MOST_NODES // 16) > _MOST_NODES:
+            if rank * min(route[0].num_nodes, _MOST_NODES // 16) > _MOST_NODES:
                 return []
 
     def check(self, graph: ExampleGraph, size: int) -> str:
@@ -144,7 +155,7 @@ class GraphEngine:
             calls, found = self._traces.get(graph, (None, None))
             if calls is None or not calls.matches(partial(self._traced.compute, None)):
                 found = self._trace_again(graph)
-            if found is None:
+            if any(self._shards.gather(found is None)) or found is None:
                 return False
             cache, numbers = self._traced.cache, tuple(graph.trace.numbers)
             scope = cache and graph.frozen and cache.identify(graph.frozen, found, numbers)
@@ -163,7 +174,8 @@ class GraphEngine:
         program, extras = graph.compile(size).program, [] if finish is None else finish.inputs
 
         def compute(memory: Memory, others: Sequence[Tensor]) -> tuple[Any, Tensor, Tensor]:
-            result, is_valid_B, readings_BK = graph.read(program.run(memory), size)
+            result, is_valid_B, readings_BK = graph.read(self._execute(program, memory), size)
+            is_valid_B, readings_BK = self._shards.join_readings(is_valid_B, readings_BK)
             return finish.function(result, is_valid_B, *others) if finish else result, is_valid_B, readings_BK
 
         others = [tensor.to(self._device, non_blocking=True) for tensor in extras]
@@ -182,26 +194,27 @@ class GraphEngine:
         binding = self._bindings[graph]
 
         def prepare(seed: int) -> Memory:
-            random = _Binding(checks.substitute_outer(graph.trace, binding.outer, seed), binding.numbers, None)
+            own = seed + NUM_SLOT_TRIALS * self._shards.rank  # equal terms would hide the order of a collective's sum
+            random = _Binding(checks.substitute_outer(graph.trace, binding.outer, own), binding.numbers, None)
             single = vary(graph.single, "wide" if seed % 2 else "unit", seed)
             return self._fill(graph, random, [single] * size, [seed] * size)
 
         with hide_loops(), full_precision(self._device):
             trials = (partial(prepare, seed) for seed in range(NUM_SLOT_TRIALS))
-            return checks.find_slot_classes(
-                graph.compile(size).program, trials, graph.num_conditions + self._traced.trains
-            )
+            first = graph.num_conditions + self._traced.trains
+            return checks.find_slot_classes(graph.compile(size).program, trials, first, self._shards)
 
     def _trace_again(self, graph: ExampleGraph) -> Outer | None:
         """Update a graph's real numbers and return its outer tensors, unless its operators have changed."""
-        expected, calls = graph.trace, CallLog()
+        expected, calls, shards = graph.trace, CallLog(), self._shards
         self._traces.pop(graph, None)
         if expected.obstacle and not expected.outcomes:  # all examples run alone, but the next round tries again
             return {} if graph in self._discovered or expected.obstacle == _LOGS else None  # a trace would be logged
         state = self._traced.save_state()
-        recording = replace(self._trace(graph.single, 0, expected.outcomes, state, expected, calls.record), values=None)
+        wrap = _keep if shards.is_sharded else calls.record  # a log has no stand-ins for DTensors
+        recording = replace(self._trace(graph.single, 0, expected.outcomes, state, expected, wrap), values=None)
         trace = recording.trace
-        if not expected.obstacle and any(storage() is not None for storage in recording.storages):
+        if not expected.obstacle and any(shards.gather(any(one() is not None for one in recording.storages))):
             self._trace(graph.single, 0, expected.outcomes, state)  # it replaces the latest values, but not a log
             if _is_any_alive(recording.storages):
                 calls = CallLog()  # a logged result, such as a grad_fn, may be what holds them
@@ -213,9 +226,13 @@ class GraphEngine:
             return None
         expected.numbers = trace.numbers
         logged = {one() for one in recording.trained} - {None, *(one() for one in recording.storages)}  # as a penalty
-        if not (trace.writes_state or trace.reads_state or logged):
+        if not (shards.is_sharded or trace.writes_state or trace.reads_state or logged):
             self._traces[graph] = calls, recording.outer  # the calls then tell the rest
         return recording.outer
+
+    def _execute(self, program: Program, memory: Memory) -> list[Tensor]:
+        with self._shards.open_pass(memory) as own:
+            return program.run(own)
 
     def _launch(
         self,
@@ -228,7 +245,7 @@ class GraphEngine:
     ) -> Any:
         fixed: Memory = {NUMBERS: binding.numbers, **binding.outer}
         with full_precision(self._device):
-            if key is None or self._device.type != "cuda" or not own:
+            if key is None or self._device.type != "cuda" or not own or self._shards.is_sharded:
                 return compute(fixed | own, others)
             sources, outer = graph.trace.sources, binding.outer.items()
             own = own | {b: whole for b, whole in outer if not sources[b] & WEIGHTS and len(whole) <= _MOST_COPIED}
@@ -281,32 +298,44 @@ class GraphEngine:
             # A training loss may be NaN where its gradient is not.
             is_finite = checks.is_finite(list(recording.values.values())[1:] if traced.trains else recording.values[0])
             recording.trace.obstacle = "" if is_finite else NO_EXAMPLE
-        if not recording.trace.obstacle:
+        if not self._agree(recording.trace):
             kept, outcomes = recording.storages, recording.trace.outcomes
             del recording
             # The first call may have filled a cache of the task's, which is an outer tensor from now on.
             recording = self._trace(single, 0, outcomes, state)
             if _is_any_alive(kept):
                 recording.trace.obstacle = _LOGS
+            self._agree(recording.trace)
         min_frozen = traced.cache.parts.min_weights if traced.cache else None
         graph = ExampleGraph(recording.trace, single, self._device, trains=traced.trains, min_frozen=min_frozen)
-        graph.is_positive = is_positive
+        graph.is_positive, graph.num_nodes = is_positive, max(self._shards.gather(len(recording.trace.nodes)))
         return graph
+
+    def _agree(self, trace: Trace) -> str:
+        """Give a trace the same obstacle and conditions on all ranks, and return the obstacle."""
+        trace.obstacle = self._shards.agree(trace.obstacle)
+        if self._shards.differ([one.value for one in trace.conditions]):
+            trace.obstacle = _RANKS_DIFFER
+            trace.conditions.clear()
+        return trace.obstacle
 
     def _find_obstacle(self, graph: ExampleGraph, size: int, state: ModelState) -> str:
         """Trace two examples, and compare one with its slot in a pass, also beside bad neighbours."""
         expected, other = graph.trace, _change_values(graph.single)
         constants = self._trace(other, 1, expected.outcomes, state).describe()
         recording = self._trace(graph.single, 0, expected.outcomes, state)
-        if recording.trace.nodes != expected.nodes or (not expected.obstacle and recording.describe() != constants):
+        has_other_constants = not expected.obstacle and recording.describe() != constants
+        if any(self._shards.gather(recording.trace.nodes != expected.nodes or has_other_constants)):
             return "the model or the loss makes other calls for another example, or reads its values outside PyTorch"
         outer = {buffer: whole.to(self._device) for buffer, whole in recording.outer.items()}
         binding, program = _Binding(outer, tuple(recording.trace.numbers), None), graph.compile(size).program
+        if self._shards.differ((program.list_collectives(), program.looped, graph.num_conditions)):
+            return _RANKS_DIFFER
         tolerance, summaries = checks.find_tolerance(expected), list[list[Tensor]]()
         for neighbour in (other, _spoil_values(other))[:size]:
             singles = [neighbour if slot % 2 else graph.single for slot in range(size)]
             with full_precision(self._device), suppress(Exception) if summaries and program.looped else nullcontext():
-                outputs = program.run(self._fill(graph, binding, singles, range(size)))
+                outputs = self._execute(program, self._fill(graph, binding, singles, range(size)))
                 is_compared = not summaries and not expected.obstacle
                 summaries.append(checks.summarise_rows(outputs))
                 if is_compared and not self._matches(
@@ -314,17 +343,19 @@ class GraphEngine:
                 ):
                     return "the graph does not give the results that an example has alone"
                 del outputs
-        if not checks.keeps_even_rows(summaries[0], summaries[-1], tolerance):
+        if not all(self._shards.gather(checks.keeps_even_rows(summaries[0], summaries[-1], tolerance))):
             return "this machine's kernels mix the examples of a pass"
         return ""
 
     def _matches(self, graph: ExampleGraph, binding: _Binding, found: Any, expected: Any, size: int) -> bool:
         """Compare with autograd. A deep network can amplify the rounding of other kernels, which one slot avoids."""
-        tolerance = checks.find_tolerance(graph.trace)
-        if checks.matches(found, expected, size, tolerance):
+        tolerance, matches = checks.find_tolerance(graph.trace), partial(checks.matches, shards=self._shards)
+        if matches(found, expected, size, tolerance):
             return True
-        alone = graph.read(graph.compile(1).program.run(self._fill(graph, binding, [graph.single], [0])), 1)[0]
-        return checks.matches(alone, expected, 1, tolerance) and checks.matches(found, expected, size, 4 * tolerance)
+        outputs = self._execute(graph.compile(1).program, self._fill(graph, binding, [graph.single], [0]))
+        return matches(graph.read(outputs, 1)[0], expected, 1, tolerance) and matches(
+            found, expected, size, 4 * tolerance
+        )
 
     def _trace(
         self,
@@ -333,10 +364,10 @@ class GraphEngine:
         outcomes: Outcomes,
         state: ModelState,
         expected: Trace | None = None,
-        wrap: Wrap = lambda loss: loss,
+        wrap: Wrap = _keep,
     ) -> Recording:
         try:
-            with self._traced.open_trace():
+            with self._traced.open_trace(), self._shards.open_trace():
                 recording = self._tracer.trace(
                     partial(self._traced.compute, wrap=wrap), single, seed, outcomes, expected
                 )

@@ -49,6 +49,7 @@ class ExampleGraph:
 
     Attributes:
         is_positive: Whether the trace needed positive weights.
+        num_nodes: Those of the trace, on the rank that has the most.
         num_examples: Those that have used the graph so far.
     """
 
@@ -56,9 +57,10 @@ class ExampleGraph:
         self, trace: Trace, single: Any, device: torch.device, *, trains: bool, min_frozen: float | None
     ) -> None:
         self.trace, self.single, self._device, self._trains = trace, single, device, trains
-        self.is_positive, self.num_examples = False, 0
+        self.is_positive, self.num_nodes, self.num_examples = False, 0, 0
         self._compiled: dict[int, Compiled] = {}
-        self._nodes, rename = merge_repeats([node for node in trace.nodes if node.results is not None])
+        finished = [node for node in trace.nodes if node.results is not None]
+        self._nodes, rename = merge_repeats(finished, trace.num_forward)
         views = [] if trace.obstacle else [rename(output.view) for output in list_outputs(trace.result)]
         if trains:
             self._terms = list(map(FactorSearch(self._nodes).list_terms, views))

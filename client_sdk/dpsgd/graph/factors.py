@@ -46,6 +46,8 @@ class FactorSearch:
         if any(self._last_writes.get(operand.buffer, 0) > at for operand in node.list_operands()):
             return None
         (result,) = (one for one in node.results or () if one and one.buffer == view.buffer)
+        if node.name == "embedding_dense_backward":
+            return _factor_embedding(view, result, *node.args)
         is_transposed = not _is_same(view, result)
         if is_transposed and (len(view.shape) > 2 or not _is_same(view.permute((1, 0)), result)):
             return None
@@ -58,8 +60,6 @@ class FactorSearch:
             return _factor_product(*node.args, is_transposed=is_transposed)
         if is_transposed:
             return None
-        if node.name == "embedding_dense_backward" and not node.args[4]:
-            return [Term(lambda *factors: read_embedding(*factors, *node.args[2:4]), node.args[:2])]
         is_kernel = node.name == "convolution_backward" and node.results and node.results[1] == result
         return _factor_convolution(*node.args) if is_kernel else None
 
@@ -84,6 +84,20 @@ def _factor_product(grad_OT: View, input_TI: View, *, is_transposed: bool) -> li
         return None
     factors = [input_TI, grad_OT.permute((1, 0))]
     return [Term(factor_linear, factors[::-1] if is_transposed else factors)]
+
+
+def _factor_embedding(view: View, table: View, grad: View, ids: View, *options: Any) -> list[Term] | None:
+    """The view may be a range of the table's rows, as under tensor parallelism."""
+    (num_rows, padding, scales), first = options, view.offset // max(1, table.shape[1])
+    part = table._replace(shape=(view.shape[0], table.shape[1]), offset=first * table.shape[1])
+    if scales or not view.shape[0] or not _is_same(view, part):
+        return None
+
+    def build(grad_B: Tensor, ids_B: Tensor) -> PerSampleGradient:
+        whole = read_embedding(grad_B, ids_B, num_rows, padding)
+        return whole if view.shape[0] == num_rows else whole.slice_rows(range(first, first + view.shape[0]))
+
+    return [Term(build, [grad, ids])]
 
 
 def _factor_convolution(grad: View, values: View, weight: View, _bias: Any, *options: Any) -> list[Term] | None:

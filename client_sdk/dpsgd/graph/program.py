@@ -18,6 +18,7 @@ from torch import Tensor
 from ..gradients.fallback import time_loop
 from ..gradients.products import widen_product
 from ..paths.index_bounds import check_indices
+from ..tracing.collectives import COLLECTIVES
 from ..tracing.nodes import EXAMPLE, Node, Number, Trace, View, keep_needed, map_views, spread_sources
 from ..tracing.recording import fill
 from .slot_rules import Rows, Step, map_node
@@ -112,7 +113,7 @@ class Program:
 
         ``watch`` runs each instruction, if it is given.
         """
-        memory = dict(memory)
+        memory = memory.copy()
         with torch._C.DisableTorchFunction(), torch.no_grad():
             for instruction in self.instructions:
                 if watch is None:
@@ -120,8 +121,13 @@ class Program:
                 else:
                     watch(instruction, memory)
                 for buffer in instruction.released:
-                    del memory[buffer]
+                    memory.pop(buffer, None)  # a sharded weight may be absent
             return [read(memory) for read in self._outputs]
+
+    def list_collectives(self) -> list[tuple[str, tuple[int, ...], bool]]:
+        """Return each collective's name and shape, and whether it has a row per slot. All ranks need the same list."""
+        nodes = (one.node for one in self.instructions if one.node.func in COLLECTIVES.values())
+        return [(one.func.__name__, one.args[0][0].shape, self._is_batched(one.args[0][0])) for one in nodes]
 
     def _is_batched(self, view: View) -> bool:
         return view.buffer in self._batched

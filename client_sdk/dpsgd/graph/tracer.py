@@ -7,6 +7,7 @@ import weakref
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 import torch
@@ -25,8 +26,9 @@ from ..gradients.provenance import force_eager, list_tensors
 from ..loading.failures import release_frames
 from ..tracing.nodes import EXAMPLE, FROZEN, OTHER, RANDOM, STATE, TRAINED, WEIGHTS, Outer, Output, Trace
 from ..tracing.randomness import ExampleRandomness
-from ..tracing.recording import Recorder, Untraceable, get_recorder
+from ..tracing.recording import Recorder, Untraceable, get_recorder, unrecorded
 from ..tracing.recurrent import RecurrentLayers
+from ..tracing.shards import Shards
 
 _READS = frozenset({"item", "tolist", "__int__", "__float__"})
 _EXPORTS = frozenset({"numpy", "__array__", "__dlpack__", "__repr__", "__format__", "__reduce_ex__"})
@@ -56,11 +58,12 @@ class Recording:
 class Tracer:
     """Traces functions that take a batch of one, run ``model`` and return tensors in any containers."""
 
-    def __init__(self, model: nn.Module, device: torch.device) -> None:
+    def __init__(self, model: nn.Module, device: torch.device, shards: Shards) -> None:
         self._device = device
         self._is_recurrent = any(isinstance(module, nn.RNNBase) for module in model.modules())
         self._tensors = [(tensor, STATE) for tensor in list_state(model)]
-        self._tensors += [(one, TRAINED if one.requires_grad else FROZEN) for one in model.parameters()]
+        parameters = shards.get_parameters(model).values()
+        self._tensors += [(shards.get_local(one), TRAINED if one.requires_grad else FROZEN) for one in parameters]
 
     def trace(
         self,
@@ -83,7 +86,11 @@ class Tracer:
             return UnreadText(recorder.refuse) if isinstance(leaf, str) else leaf
 
         def describe(leaf: Any) -> Any:
-            return Output(recorder.describe(leaf)) if isinstance(leaf, Tensor) else leaf
+            return (
+                Output(recorder.stand_ins.get(id(leaf)) or recorder.describe(leaf))
+                if isinstance(leaf, Tensor)
+                else leaf
+            )
 
         generators = expected is None and read_python_generators()
         try:
@@ -117,19 +124,33 @@ class Tracer:
             return map_batch(layers.remove_padding, function(single))
 
 
-def differentiate(loss: Tensor, parameters: Mapping[str, Tensor]) -> dict[str, Tensor]:
+def differentiate(loss: Tensor, parameters: Mapping[str, Tensor], shards: Shards) -> dict[str, Tensor]:
     """Return the gradients of a traced loss, without those of unused parameters."""
     recorder = get_recorder()
     assert recorder is not None  # noqa: S101  (only traced functions call this)
     if not loss.requires_grad:
         return {}
+    recorder.trace.num_forward = len(recorder.trace.nodes)
     # Edges instead of tensors keep the function modes active in the backward pass.
     outputs: Any = [get_gradient_edge(loss)]
     inputs = [get_gradient_edge(parameter) for parameter in parameters.values()]
-    with _PythonCalls() as calls:
+    kept: dict[str, Tensor] = {}
+
+    def keep(name: str, grad: Tensor) -> Tensor:
+        """Free a gradient as soon as it is complete, since those of a whole sharded model may not fit."""
+        local = shards.shard_gradient(parameters[name], grad)
+        view = recorder.describe(local)
+        with unrecorded():
+            kept[name] = shards.select_checked(local).clone()
+            recorder.stand_ins[id(kept[name])] = view
+            return local.new_zeros(()).expand(grad.shape)
+
+    with _PythonCalls() as calls, ExitStack() as hooks:
+        for name, parameter in parameters.items() if shards.is_sharded else ():
+            hooks.enter_context(parameter.register_hook(partial(keep, name)))
         grads = torch.autograd.grad(outputs, inputs, allow_unused=True)
     recorder.trace.reads_state |= calls.is_seen
-    return {name: grad for name, grad in zip(parameters, grads, strict=True) if grad is not None}
+    return {name: kept.get(name, grad) for name, grad in zip(parameters, grads, strict=True) if grad is not None}
 
 
 class _PythonCalls(TorchFunctionMode):

@@ -67,6 +67,10 @@ class MicroBatch:
     slots: Indices | None = None
     num_slots: int = 1
 
+    def as_padding(self) -> MicroBatch:
+        """Return a pass that makes the same calls, but counts no example."""
+        return replace(self, size=0)
+
 
 def micro_batches(
     data: Batches,

@@ -116,10 +116,13 @@ class FixedPass(MicroBatch):
     rows: Indices
     slots: Indices
 
+    def as_padding(self) -> FixedPass:
+        return replace(self, size=0, rows=self.rows[:0], slots=self.slots[:0])
+
     def keep(self, is_valid_B: Tensor) -> FixedPass:
         """Return the pass with only the examples of some slots. This waits for the device."""
         is_kept = is_valid_B.cpu().numpy()[self.slots]
-        members = np.array(self.members)[is_kept].tolist()
+        members = np.array(self.members[: self.size])[is_kept].tolist()
         return replace(self, size=len(members), members=members, rows=self.rows[is_kept], slots=self.slots[is_kept])
 
 

@@ -17,6 +17,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from ....core.memory import is_out_of_memory
 from ....errors import FoedusError
 from ...config.devices.memory import free_bytes
 from ...training.schedule import Indices
@@ -108,11 +109,14 @@ class TrialPlanner(Planner):
     ) -> None:
         self.passes, digest = passes, None
         with suppress(UncacheableError):
-            frozen = base or [one.detach().cpu() for one in passes.model.parameters() if not one.requires_grad]
+            weights = (one.detach() for one in passes.model.parameters() if not one.requires_grad)
+            frozen = base or [passes.shards.get_local(one).cpu() for one in weights]
             settings = describe_settings(), repr(variant), passes.trains, passes.cache is None, torch.get_num_threads()
             digest = hash_batch([hash_module(passes.model, parameters=False), frozen, settings, passes.device])
+        digests = passes.shards.gather(digest or b"")
+        digest = b"".join(digests) if all(digests) else None
         findings: _Findings | None = memo.pop(digest or b"", None)
-        if findings is None:
+        if any(passes.shards.gather(findings is None)) or findings is None:
             for older in memo.values():  # those of an earlier round of this kind would only hold memory
                 older.cuda_graphs.clear()
             budget = _find_budget(passes.device, num_processes)
@@ -179,25 +183,32 @@ class TrialPlanner(Planner):
 
     def _send(self, route: Route, rows: Indices, outcomes: Outcomes, set_aside: SetAside) -> Iterator[FixedPass]:
         """Return the passes of the graph whose course begins with ``outcomes``."""
-        graph = None
-        with _note_failure():
-            graph = self._prepare(route, rows, outcomes)
-        if graph is None:
-            set_aside(route.stack, rows.tolist())
-            return iter(())
-        return replace(route, graph=graph).fill(rows, route.plan.size)
-
-    def _prepare(self, route: Route, rows: Indices, outcomes: Outcomes) -> ExampleGraph | None:
         courses, size = route.plan.courses, route.plan.size
         assert courses is not None  # noqa: S101  (the caller has checked it)
+        if (graph := self._prepare(courses, size, outcomes, route.num_known)) is None:
+            set_aside(route.stack, rows.tolist())
+            return iter(())
+        compiled = graph.compile(size)
+        if compiled.classes is None:
+            compiled.num_surplus += count_collisions(route.stack.draws[rows], size)
+            if compiled.num_surplus >= NUM_SLOT_TRIALS:
+                self._classify(graph, size)
+        return replace(route, graph=graph).fill(rows, size)
+
+    def _prepare(self, courses: Courses, size: int, outcomes: Outcomes, num_known: int) -> ExampleGraph | None:
+        with self._note_failure():
+            return self._find_graph(courses, size, outcomes, num_known)
+        return None
+
+    def _find_graph(self, courses: Courses, size: int, outcomes: Outcomes, num_known: int) -> ExampleGraph | None:
         graphs = self.engine.find(courses, outcomes)
         if graphs and not self.engine.bind(graphs[-1]):
             courses.graphs.clear()
-            courses.start, outcomes = (), outcomes[: route.num_known]
+            courses.start, outcomes = (), outcomes[:num_known]
             graphs = self.engine.find(courses, outcomes)
         if not graphs or (graphs[-1].trace.obstacle and len(graphs[-1].trace.outcomes) <= len(outcomes)):
             return None
-        graph, compiled = graphs[-1], graphs[-1].compile(size)
+        graph = graphs[-1]
         if not self.engine.bind(graph) or self.engine.check(graph, size):
             return None
         # The start must not change where an example ends, as an obstacle or an operator that raises could.
@@ -205,17 +216,16 @@ class TrialPlanner(Planner):
         may_start = not graph.trace.obstacle and all(one.obstacle == "" and not one.program.looped for one in others)
         if may_start and graph.num_examples > self.engine.find(courses, courses.start)[-1].num_examples:
             courses.start = outcomes
-        if compiled.classes is None:
-            compiled.num_surplus += count_collisions(route.stack.draws[rows], size)
-            if compiled.num_surplus >= NUM_SLOT_TRIALS:
-                compiled.classes = np.arange(size)
-                with _note_failure():
-                    compiled.classes = self.engine.find_slot_classes(graph, size)
         return graph
+
+    def _classify(self, graph: ExampleGraph, size: int) -> None:
+        graph.compile(size).classes = np.arange(size)
+        with self._note_failure():
+            graph.compile(size).classes = self.engine.find_slot_classes(graph, size)
 
     def _choose_plan(self, shape: _Shape, demand: Demand) -> PassPlan:
         plan, is_slow, is_positive = None, True, False
-        with _note_failure() as reasons:
+        with self._note_failure() as reasons:
             (graph,) = self.engine.find(shape.courses, ())
             is_positive, obstacle = graph.is_positive, graph.trace.obstacle
             plan = PassPlan(reason=obstacle) if obstacle else self._plan_graph(shape, graph, demand)
@@ -224,7 +234,7 @@ class TrialPlanner(Planner):
             )
         plan = plan or PassPlan(reason=reasons[0])
         if is_slow and demand.fit(math.inf) > 1:
-            with _note_failure(), self.engine.open_trial(is_positive=is_positive):
+            with self._note_failure(), self.engine.open_trial(is_positive=is_positive):
                 prepare = self.passes.try_batches(shape.courses.single)
                 if prepare and (size := self._choose_size(shape, BATCHED, prepare, demand)) > 1:
                     return PassPlan(BATCHED, size, reason=plan.reason)
@@ -293,18 +303,19 @@ class TrialPlanner(Planner):
             log_path(plan.path, plan.reason)
         return plan
 
-
-@contextmanager
-def _note_failure() -> Iterator[list[str]]:
-    """Collect the error of a trial instead of failing the step, which would reveal the record that has caused it."""
-    reasons: list[str] = []
-    try:
-        yield reasons
-    except FoedusError:
-        raise
-    except Exception as error:  # noqa: BLE001  (the examples can still run alone)
-        release_frames(error)
-        reasons.append(f"its trial raises {type(error).__name__}: {error}")
+    @contextmanager
+    def _note_failure(self) -> Iterator[list[str]]:
+        """Collect a trial's error instead of failing the step, which would reveal the record that has caused it."""
+        reasons: list[str] = []
+        try:
+            yield reasons
+        except FoedusError:
+            raise
+        except Exception as error:  # the examples can still run alone
+            if self.passes.shards.is_sharded and is_out_of_memory(error):  # other ranks wait in a collective
+                raise
+            release_frames(error)
+            reasons.append(f"its trial raises {type(error).__name__}: {error}")
 
 
 def _find_budget(device: torch.device, num_processes: int) -> float:

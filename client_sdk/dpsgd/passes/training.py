@@ -26,9 +26,10 @@ from ..graph.tracer import differentiate
 from ..loading.sampling import MicroBatch
 from ..loss.class_weights import ClassWeights
 from ..loss.losses import Losses
-from ..paths.clipper import Clipper, SingleExampleClipper, trainable_parameters
+from ..paths.clipper import Clipper, SingleExampleClipper
 from ..runner import Runner
 from ..tracing.randomness import ExampleRandomness, encode_seeds
+from ..tracing.shards import Shards
 from .planning import Prepare
 
 
@@ -60,6 +61,10 @@ class TrainingPasses:
     def device(self) -> torch.device:
         return self.data.device
 
+    @property
+    def shards(self) -> Shards:
+        return self.runner.shards
+
     @contextmanager
     def open(self, part: MicroBatch) -> Iterator[Callable[[], Tensor]]:
         """Seed a pass that runs the task's code, and yield the function that returns its losses."""
@@ -90,7 +95,8 @@ class TrainingPasses:
             scaled = loss
             if self.loss_scale != 1:
                 scaled = loss.to(torch.promote_types(loss.dtype, torch.float32)) * self.loss_scale
-            gradients = differentiate(scaled, trainable_parameters(self.model))
+            parameters = {key: one for key, one in self.shards.get_parameters(self.model).items() if one.requires_grad}
+            gradients = differentiate(scaled, parameters, self.shards)
         weighting = {name: entry.materialise()[0] for name, entry in class_weights.summarise(1).items()}
         return {LOSS: loss, **gradients, **weighting}
 

@@ -120,6 +120,7 @@ class Trace:
         sources: The sources of each buffer that no node creates. A constant of the task's code has none.
         result: The function's result, with an ``Output`` for each tensor.
         obstacle: Why the course has ended early, if it has.
+        num_forward: The number of nodes before the backward pass, if there is one.
         reads_state: Whether the code has read values that the calls of its forward pass do not show: those of an outer
             tensor, or any in the backward pass.
         writes_state: Whether the model has to be restored afterwards.
@@ -133,6 +134,7 @@ class Trace:
     numbers: list[float] = field(default_factory=list)
     result: Any = None
     obstacle: str = ""
+    num_forward: int = 0
     reads_state: bool = False
     writes_state: bool = False
 
@@ -187,15 +189,20 @@ def spread_sources(nodes: Sequence[Node], sources: dict[int, int]) -> dict[int, 
     return sources
 
 
-def merge_repeats(nodes: Sequence[Node]) -> tuple[list[Node], Callable[[View], View]]:
-    """Drop calls that repeat an earlier one, as autocast's casts do. Also return the function that updates a view."""
+def merge_repeats(nodes: Sequence[Node], num_forward: int) -> tuple[list[Node], Callable[[View], View]]:
+    """Drop calls that repeat an earlier one, as autocast's casts do. Also return the function that updates a view.
+
+    The backward pass reuses nothing of the forward pass, since it repeats calls to save memory.
+    """
     written = {buffer for node in nodes for buffer in node.writes}
     kept, earlier, renamed = list[Node](), dict[str, tuple[int, Node]](), dict[int, int]()
 
     def rename(view: View) -> View:
         return view._replace(buffer=renamed[view.buffer]) if view.buffer in renamed else view
 
-    for node in nodes:
+    for place, node in enumerate(nodes):
+        if place == num_forward:
+            earlier.clear()
         node = node._replace(args=map_views(rename, node.args), kwargs=map_views(rename, node.kwargs))
         first = node
         if node.name and written.isdisjoint([*node.list_targets(), *(one.buffer for one in node.list_operands())]):

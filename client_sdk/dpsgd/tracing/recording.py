@@ -17,11 +17,12 @@ from typing import Any, NamedTuple, NoReturn
 import torch
 from torch import Tensor
 from torch._subclasses.fake_tensor import FakeTensor
-from torch.utils._python_dispatch import TorchDispatchMode, _pop_mode, _push_mode
+from torch.utils._python_dispatch import TorchDispatchMode, _disable_current_modes, _pop_mode, _push_mode
 
 from ...training.rng import read_generators
 from ..gradients.bounds_check import RESTRICTED, BoundsCheck, list_valid_arguments
 from ..gradients.provenance import list_tensors
+from .collectives import COLLECTIVES, NAMESPACES, WAITS
 from .nodes import EXAMPLE, OTHER, TRAINED, WEIGHTS, Condition, Node, Number, Outer, Trace, View
 from .value_sizes import REWRITES
 
@@ -41,6 +42,13 @@ class Untraceable(BaseException):
 def get_recorder() -> Recorder | None:
     """Return the recorder of the running trace, if any."""
     return _current.get()
+
+
+@contextmanager
+def unrecorded() -> Iterator[None]:
+    """Keep a block's operators out of the running trace."""
+    with torch._C.DisableTorchFunction(), _disable_current_modes():  # type: ignore[no-untyped-call]
+        yield
 
 
 def fill(_value: Any) -> None:
@@ -110,12 +118,14 @@ class Recorder(TorchDispatchMode):
 
     Attributes:
         outer: The outer tensors that the pass has used.
+        stand_ins: The view of each result of which only a part is kept, by the ID of that part.
     """
 
     def __init__(self, sources: Mapping[int, int], outcomes: Sequence[float], expected: Trace | None = None) -> None:
         super().__init__()  # type: ignore[no-untyped-call]
         self.trace, self.expected = Trace(), expected
         self.outer: Outer = {}
+        self.stand_ins: dict[int, View] = {}
         self._sources, self._outcomes = sources, list(reversed(outcomes))
         self._memories: dict[int, _Memory] = {}
         self._outer_buffers: dict[tuple[int, torch.dtype], int] = {}
@@ -200,6 +210,8 @@ class Recorder(TorchDispatchMode):
 
     def _dispatch(self, func: Any, operator: _Operator, args: Any, kwargs: dict[str, Any]) -> Any:
         name = operator.name
+        if func.namespace in NAMESPACES:
+            return self._communicate(func.overloadpacket.__name__, args)
         if name == "lift_fresh":  # torch.tensor() has made it from Python values
             return self._copy_outer(args[0], 0)
         if operator.fills:
@@ -253,8 +265,16 @@ class Recorder(TorchDispatchMode):
             self._copy_outer(tensor, self.find_sources(tensor))
             self.trace.writes_state = True
 
+    def _communicate(self, name: str, args: Any) -> Any:
+        if name in WAITS:
+            return args[0]
+        if name not in COLLECTIVES:
+            self.refuse(f"the model or the loss calls the collective {name}")
+        return self.run(COLLECTIVES[name], ([args[0][None]], *args[1:]), {})[0][0]
+
     def _compute(self, node: Node, args: Any, kwargs: dict[str, Any], written: Sequence[Tensor], sources: int) -> Any:
-        if self.expected is not None and sources & EXAMPLE:
+        # A collective always runs, as it does on a rank whose recording has ended.
+        if self.expected is not None and sources & EXAMPLE and node.func not in COLLECTIVES.values():
             place = len(self.trace.nodes)
             if place >= len(self.expected.nodes) or node[:3] != (earlier := self.expected.nodes[place])[:3]:
                 self.refuse("the task's code has changed")
