@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping
+from typing import TypeVar
 
 from torch import Tensor
 
 from ...privacy.mechanisms.gaussian import fresh_secret
+from .gradients.per_sample_gradients import PerSampleGradient
 from .noise.buckets import Partition
-from .paths.clipper import Clipper
 from .tuning.centring import CentredLayer
+
+T = TypeVar("T")
 
 
 class Ranks:
@@ -37,17 +40,13 @@ class Ranks:
         """Add up the replicas' values in place, and return them."""
         return values
 
-    def max_in_lockstep(self, count: int) -> int:
-        """Return the largest count among the replicas that run in lockstep with this one."""
-        return count
+    def gather_in_lockstep(self, value: T) -> list[T]:
+        """Return the value of each replica that runs in lockstep with this one."""
+        return [value]
 
-    def gather_indices(self, indices: Sequence[int]) -> list[Sequence[int]]:
-        """Return the indices of each replica."""
-        return [indices]
-
-    def gather_gradients(self, clipper: Clipper) -> Clipper:
-        """Return a clipper that captures whole per-sample gradients instead of tensor-parallel shards."""
-        return clipper
+    def gather_gradients(self, gradients: Mapping[str, PerSampleGradient]) -> Mapping[str, PerSampleGradient]:
+        """Return whole per-sample gradients instead of tensor-parallel shards."""
+        return gradients
 
     def gather_sum(self, _parameter: Tensor, local: Tensor) -> Tensor:
         """Return a parameter's whole clipped sum over all replicas, given that of this process."""

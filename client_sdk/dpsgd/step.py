@@ -33,6 +33,7 @@ from .loss.weight_rules import WeightRules
 from .mechanism import DpSgdMechanism, GaussianNoise
 from .passes.fixed import FixedPass
 from .passes.planning import Planner, TrialPlanner
+from .passes.sharded import ShardedPlanner
 from .passes.slots import Demand, bound_sample
 from .passes.training import TrainingPasses
 from .paths.clipper import Clipper, GraphClipper, SingleExampleClipper, trainable_parameters
@@ -42,7 +43,7 @@ from .ranks import Ranks
 from .rehearsal import try_example
 from .runner import Runner
 from .slow_passes import SMALL_PASS, report_slow_passes
-from .tuning.measurement import Summarising
+from .tuning.measurement import Gather, Summarising
 from .tuning.step import RoundTuning
 from .units import UnitClipper
 
@@ -175,10 +176,10 @@ class DpSgd:
         return {name: self.ranks.gather_sum(one, sums.pop(name)).cpu() for name, one in self._parameters.items()}
 
     def sum_sample(
-        self, wrap: Callable[[Clipper], Summarising], limit: int, rate: float, outputs: Mapping[str, Tensor]
+        self, wrap: Callable[[Clipper, Gather], Summarising], limit: int, rate: float, outputs: Mapping[str, Tensor]
     ) -> dict[str, Tensor]:
         """Return the sums of other statistics than the gradient, over all replicas. See ``SampleSummer``."""
-        clipper = wrap(self.ranks.gather_gradients(self.clipper))
+        clipper = wrap(self.clipper, self.ranks.gather_gradients)
         feed = self._open_feed(clipper, self._planner, min(limit, self._choose_limit()), rate)
 
         def clip(feed: Feed, part: MicroBatch, bound: ClipBound) -> ClippedSums:
@@ -315,10 +316,12 @@ class DpSgd:
     def _open_planner(self, loss_scale: float) -> Planner | None:
         if self._choose_limit() == 1 and self.cache is None:
             return None
-        if not isinstance(self.clipper, GraphClipper):
+        if not isinstance(self.clipper, GraphClipper) and not self._runner.is_sharded:
             return Planner()
         variant = self._has_substitutes(), self.tuning is None, self.weights.clips_by_class, loss_scale
         passes = replace(self._passes, loss_scale=loss_scale)
+        if self._runner.is_sharded:
+            return ShardedPlanner(passes, self.plans, variant, self.base, self.ranks)
         return TrialPlanner(passes, self.plans, variant, self.base, self.ranks.num_replicas)
 
     def _has_substitutes(self) -> bool:
@@ -342,7 +345,7 @@ class DpSgd:
 
     def _choose_limit(self) -> int:
         may_batch = self.losses is not None and not isinstance(self.clipper, SingleExampleClipper)
-        if not may_batch and not isinstance(self.clipper, GraphClipper):
+        if not may_batch and not isinstance(self.clipper, GraphClipper) and not self._runner.is_sharded:
             return 1
         return choose_limit(self.at_once, self.data.device)
 

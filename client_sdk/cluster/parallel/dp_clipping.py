@@ -55,7 +55,7 @@ class ShardedClipper:
 
     def capture(self, losses: Callable[[], Tensor], size: int) -> dict[str, PerSampleGradient]:
         """Capture the gradients. Under FSDP, an error on one replica raises on all of them."""
-        with _keep_in_step(self.model, self.mesh):
+        with keep_in_step(self.model, self.mesh):
             return capture_gradients(self.model, losses, size, TensorParallelView(self.mesh, LocalView()))
 
     def _part(self, parameter: nn.Parameter, local: PerSampleGradient | None, size: int) -> _GradientShard:
@@ -74,7 +74,8 @@ class ShardedClipper:
         return squared
 
 
-def _keep_in_step(model: nn.Module, mesh: Mesh) -> AbstractContextManager[None]:
+def keep_in_step(model: nn.Module, mesh: Mesh) -> AbstractContextManager[None]:
+    """Return a context for a pass, which succeeds on all replicas that shard the weights or raises on all."""
     return Lockstep(model, mesh.dp_group).together() if mesh.layout.shard else nullcontext()
 
 
@@ -108,9 +109,14 @@ class TensorParallelView:
         return per_sample
 
     def shard(self, parameter: Tensor, grad: Tensor) -> Tensor:
-        if isinstance(parameter, DTensor) and isinstance(grad, DTensor):
-            return _wait(grad.redistribute(placements=parameter.placements).to_local())
-        return _wait(grad)
+        return shard_gradient(parameter, grad)
+
+
+def shard_gradient(parameter: Tensor, grad: Tensor) -> Tensor:
+    """Return this rank's tensor-parallel part of a gradient that autograd has computed."""
+    if isinstance(parameter, DTensor) and isinstance(grad, DTensor):
+        return _wait(grad.redistribute(placements=parameter.placements).to_local())
+    return _wait(grad)
 
 
 @dataclass(frozen=True, slots=True)

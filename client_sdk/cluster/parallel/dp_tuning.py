@@ -5,7 +5,6 @@ Shape suffixes: B examples, P a parameter's shape.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 
 import torch
@@ -15,11 +14,9 @@ from torch.distributed.fsdp import FSDPModule
 from torch.distributed.tensor import DTensor, Replicate
 
 from ...dpsgd.gradients.per_sample_gradients import PerSampleGradient
-from ...dpsgd.paths.clipper import Clipper
-from ...dpsgd.paths.clipping import ClipBound, ClippedSums
 from ...dpsgd.tuning.centring import CentredLayer
 from ..mesh import Mesh
-from .dp_clipping import tp_indices, tp_shard_dim
+from .dp_clipping import tp_indices
 
 
 class ShardedCentredLayer(CentredLayer):
@@ -41,30 +38,7 @@ class ShardedCentredLayer(CentredLayer):
 
 
 @dataclass(frozen=True, slots=True)
-class GatheringClipper:
-    """A ``Clipper`` that captures whole gradients instead of this rank's tensor-parallel parts. Collective."""
-
-    clipper: Clipper
-    parameters: Mapping[str, nn.Parameter]
-    mesh: Mesh
-
-    def __call__(self, losses: Callable[[], Tensor], size: int, bound: ClipBound) -> ClippedSums:
-        return self.clip(self.capture(losses, size), size, bound)
-
-    def capture(self, losses: Callable[[], Tensor], size: int) -> Mapping[str, PerSampleGradient]:
-        whole = dict(self.clipper.capture(losses, size))
-        for name, parameter in self.parameters.items():
-            if name in whole and (dim := tp_shard_dim(parameter)) is not None:
-                whole[name] = _GatheredGradient(whole[name], parameter.shape, dim, self.mesh)
-        return whole
-
-    def clip(self, gradients: Mapping[str, PerSampleGradient], size: int, bound: ClipBound) -> ClippedSums:
-        parts = {name: one.local for name, one in gradients.items() if isinstance(one, _GatheredGradient)}
-        return self.clipper.clip({**gradients, **parts}, size, bound)
-
-
-@dataclass(frozen=True, slots=True)
-class _GatheredGradient:
+class GatheredGradient:
     """The per-sample gradients of a parameter that is sharded along ``dim``. They are gathered on demand."""
 
     local: PerSampleGradient
@@ -83,7 +57,7 @@ class _GatheredGradient:
     def weighted_sum(self, factors_B: Tensor) -> Tensor:
         return self._gather(self.local.weighted_sum(factors_B)[None])[0]
 
-    def select(self, kept_B: Tensor) -> _GatheredGradient:
+    def select(self, kept_B: Tensor) -> GatheredGradient:
         return replace(self, local=self.local.select(kept_B))
 
     def _gather(self, local_BP: Tensor) -> Tensor:

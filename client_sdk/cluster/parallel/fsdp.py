@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any, cast
 
@@ -13,6 +13,7 @@ from torch import Tensor, nn
 from torch.distributed.fsdp import FSDPModule, MixedPrecisionPolicy, fully_shard
 
 from ....errors import ConfigError
+from ...dpsgd.tracing.recording import get_recorder, unrecorded
 from ...training.batch_types import copy_leaf, has_subclass, map_batch
 from ...training.standardize import list_layers
 from ..mesh import Mesh
@@ -55,6 +56,7 @@ def apply_fsdp(
         policy = MixedPrecisionPolicy(half, reduce, cast_forward_inputs=not may_get_raw_inputs)
         unit.register_forward_hook(_clone_outputs)
         fully_shard(unit, mesh=mesh.axis("shard"), mp_policy=policy)
+        unit.register_forward_pre_hook(gather_in_trace, prepend=True)
 
     for unit in units:
         parameters = list(unit.parameters())
@@ -137,16 +139,45 @@ def compress_reduce_scatter(roots: Iterable[nn.Module], enabled: bool) -> Iterat
             module.set_custom_reduce_scatter(CastingReduceScatter(compress=False))  # type: ignore[arg-type]
 
 
+@contextmanager
+def trace_units(root: nn.Module) -> Iterator[None]:
+    """Keep FSDP's all-gathers out of a trace of DP-SGD, which may end anywhere in a pass."""
+    if not isinstance(root, FSDPModule):
+        yield
+        return
+    units = _list_sharded([root])
+    try:
+        for unit in units:
+            unit.set_modules_to_backward_prefetch([unit])  # instead of the next unit
+        root.unshard()
+        yield
+    finally:
+        for unit in units:
+            unit.set_modules_to_backward_prefetch([])
+        with suppress(AttributeError):  # before its first forward pass, FSDP2 has no state to reset
+            root.reset_iter_state()
+
+
+def gather_in_trace(unit: nn.Module, _hooked: object = None) -> None:
+    """In a trace, gather a unit's weights just before FSDP's own hook would."""
+    if get_recorder() is not None and isinstance(unit, FSDPModule):
+        with unrecorded():
+            unit.unshard()
+
+
 def _list_sharded(roots: Iterable[nn.Module]) -> list[FSDPModule]:
     return [module for root in roots for module in root.modules() if isinstance(module, FSDPModule)]
 
 
-def _clone_outputs(_module: nn.Module, _inputs: Any, output: Any) -> Any:
+def _clone_outputs(unit: nn.Module, _inputs: Any, output: Any) -> Any:
     """Clone the outputs. If a view is changed in place, FSDP does not gather the weights for the backward pass."""
 
     def clone(leaf: Any) -> Any:
         if not isinstance(leaf, Tensor) or not leaf.requires_grad:
             return leaf
-        return copy_leaf(leaf) if has_subclass(leaf) else leaf.clone()
+        copy = copy_leaf(leaf) if has_subclass(leaf) else leaf.clone()
+        if get_recorder() is not None and copy.requires_grad:
+            copy.register_hook(partial(gather_in_trace, unit))
+        return copy
 
     return map_batch(clone, output)

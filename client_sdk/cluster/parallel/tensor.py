@@ -19,6 +19,7 @@ from torch.distributed.tensor import DTensor, Placement, Replicate, Shard
 from torch.distributed.tensor.parallel import SequenceParallel, parallelize_module
 
 from ....errors import ConfigError
+from ...dpsgd.tracing.recording import get_recorder
 from ..model.meta_init import is_placeholder
 from .tensor_plan import COLWISE, Style, TensorPlan, output_dim, unwrap_adapter
 
@@ -59,7 +60,8 @@ class _LayerSharding:
         return (self._distribute_input(args[0]), *args[1:])
 
     def prepare_output(self, layer: nn.Module, _args: Any, output: DTensor) -> Tensor:
-        if self.spread and layer.training and not is_gathering.get():
+        # In DP-SGD's graphs, the loss gets whole logits, so that it has conditions for its labels.
+        if self.spread and layer.training and not is_gathering.get() and get_recorder() is None:
             return output.redistribute(placements=[Shard(-1)])
         return self._localise_output(output)
 

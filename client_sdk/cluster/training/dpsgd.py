@@ -5,11 +5,11 @@ The noise is divided among the ranks, so that each value of the summed gradient 
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, cast
+from typing import Any, TypeVar, cast
 
 import torch
 import torch.distributed as dist
@@ -22,6 +22,7 @@ from ...data.people.identifiers import People
 from ...dpsgd.build import build_dp_sgd
 from ...dpsgd.checks.validation import infer_example_losses
 from ...dpsgd.encoder_cache.store import OutputStore
+from ...dpsgd.gradients.per_sample_gradients import PerSampleGradient
 from ...dpsgd.loss.losses import Losses
 from ...dpsgd.noise.buckets import Partition
 from ...dpsgd.paths.clipper import Clipper, trainable_parameters
@@ -39,12 +40,16 @@ from ..mesh import Mesh
 from ..model.meta_init import build_on_meta
 from ..model.randomness import seed_process
 from ..parallel.dp_clipping import ShardedClipper, tp_shard_dim
-from ..parallel.dp_tuning import GatheringClipper, ShardedCentredLayer
+from ..parallel.dp_graphs import MeshShards
+from ..parallel.dp_tuning import GatheredGradient, ShardedCentredLayer
+from ..parallel.fsdp import gather_in_trace
 from ..parallel.gradient_norm import to_local
 from ..parallel.sharded import ShardedModel
 from ..parallel.single_stage import SingleStageEngine
 from ..state.shards import find_offsets
 from .step import any_rank
+
+T = TypeVar("T")
 
 
 def build_rank_dp_sgd(
@@ -103,19 +108,18 @@ class MeshRanks(Ranks):
             dist.all_reduce(values, group=self._mesh.dp_group)
         return values
 
-    def max_in_lockstep(self, count: int) -> int:
-        largest = torch.tensor(count)  # on the host, so that no GPU is waited for
-        if self.in_lockstep:
-            dist.all_reduce(largest, dist.ReduceOp.MAX, group=self._mesh.dp_group)
-        return int(largest)
+    def gather_in_lockstep(self, value: T) -> list[T]:
+        values = [value] * (self.num_replicas if self.in_lockstep else 1)
+        if len(values) > 1:
+            dist.all_gather_object(values, value, group=self._mesh.dp_group)
+        return values
 
-    def gather_indices(self, indices: Sequence[int]) -> list[Sequence[int]]:
-        gathered: list[Sequence[int]] = [()] * self.num_replicas
-        dist.all_gather_object(gathered, indices, group=self._mesh.dp_group)
-        return gathered
-
-    def gather_gradients(self, clipper: Clipper) -> Clipper:
-        return GatheringClipper(clipper, self._parameters, self._mesh)
+    def gather_gradients(self, gradients: Mapping[str, PerSampleGradient]) -> Mapping[str, PerSampleGradient]:
+        whole = dict(gradients)
+        for name, parameter in self._parameters.items():
+            if name in whole and (dim := tp_shard_dim(parameter)) is not None:
+                whole[name] = GatheredGradient(whole[name], parameter.shape, dim, self._mesh)
+        return whole
 
     def gather_sum(self, parameter: Tensor, local: Tensor) -> Tensor:
         if not self.in_lockstep:  # under FSDP, the clipper has summed over the replicas
@@ -153,7 +157,9 @@ class RankRunner(Runner):
         self._engine, self._mesh = model.engine, model.mesh
         self.rank = dist.get_rank()
         self.is_sharded = model.mesh.layout.tp > 1 or model.mesh.layout.shard
-        if not self.is_sharded:  # a whole model draws as in one process, and hooks would keep encoders from the cache
+        if self.is_sharded:
+            self.shards = MeshShards(model.engine)
+        else:  # a whole model draws as in one process, and hooks would keep encoders from the cache
             self._engine.randomness.remove_hooks()
 
     def build_clipper(self, model: nn.Module) -> Clipper:
@@ -185,6 +191,7 @@ class RankRunner(Runner):
             if not self.is_sharded:  # DDP would wait for replicas that run other passes
                 return losses(self.model, batch, size)
             values = self._engine.call(lambda model: losses(model, batch, size))
+        gather_in_trace(self.model)  # for the backward pass
         return values.full_tensor() if isinstance(values, DTensor) else values
 
     def any(self, flag: bool) -> bool:

@@ -21,8 +21,9 @@ from ..loading.failures import FailureLog
 from ..loading.outline import Outline
 from ..loading.sampling import BATCHED, LOOP, MicroBatch, PoissonSampler, list_loads, split_batch
 from ..loading.stacks import is_dense
-from ..passes.fixed import FixedPass, Stack, divide_pass
+from ..passes.fixed import FixedPass, Route, Stack, divide_pass
 from ..passes.planning import Planner
+from ..passes.sharded import ShardedPlanner
 from ..passes.slots import Demand
 from ..ranks import Ranks
 from ..units import EMPTY_GROUP, UnitClipper
@@ -107,7 +108,7 @@ class Feed:
         """Yield this replica's micro-batches. A long step reports progress, and can be cancelled."""
         self.data_seconds, checked = 0.0, time.monotonic()
         groups = self.units.list_groups(self._share.select(sample))
-        groups += [EMPTY_GROUP] * (self._ranks.max_in_lockstep(len(groups)) - len(groups))
+        groups += [EMPTY_GROUP] * (max(self._ranks.gather_in_lockstep(len(groups))) - len(groups))
         self._num_loads = sum(len(split_batch(group.examples, self.units.limit)) for group in groups)
         loaded = self._join_pieces(self._prefetcher.take(step, sample))
 
@@ -236,40 +237,45 @@ class Feed:
         if self._shared_errors is not None:
             self._shared_errors.append(error)
         else:
-            for replica, members in enumerate(self._ranks.gather_indices(part.members[: part.size])):
+            route = part.route if isinstance(part, FixedPass) else None
+            for replica, members in enumerate(self._ranks.gather_in_lockstep(part.members[: part.size])):
                 for index in members:
-                    yield from self._share_example(step, index, is_own=replica == self._ranks.replica)
+                    attempts = self._list_attempts(step, index, route)
+                    yield from self._share_example(attempts, is_own=replica == self._ranks.replica)
 
-    def _share_example(self, step: int, index: int, *, is_own: bool) -> Iterator[MicroBatch]:
+    def _share_example(self, attempts: Sequence[MicroBatch], *, is_own: bool) -> Iterator[MicroBatch]:
         """Run one example on all replicas, so that an error can have no other cause. Only its own replica counts it."""
-        for attempt in self._list_attempts(step, index):
+        for attempt in attempts:
             errors = self._shared_errors = []
-            yield attempt if is_own else replace(attempt, size=0)
+            yield attempt if is_own else attempt.as_padding()
             self._shared_errors = None
             if not errors:
                 return
         if is_own:
             self.failures.add(attempt, errors[0])
 
-    def _list_attempts(self, step: int, index: int) -> list[MicroBatch]:
+    def _list_attempts(self, step: int, index: int, abandoned: Route | None) -> list[MicroBatch]:
         """Return the pass in which an example is rounded as in any group, if it has one, and a pass of its own."""
         planner, single = self._share.planner, self._load_alone(step, index)
         if planner is None or single.error or not can_stack(single):
             return [single]
-        plan = planner.plan(single.batch, self._share.demand)
-        parts = planner.fill(plan, next(self._stack(step, [single])), lambda *_: None) if plan.path != LOOP else ()
-        return [*parts, single]
+        route = Route(planner.plan(single.batch, self._share.demand), next(self._stack(step, [single])))
+        if abandoned and abandoned.graph:  # all replicas have run that graph
+            route = replace(route, graph=abandoned.graph, num_known=abandoned.num_known)
+        elif route.plan.path != BATCHED:
+            return [single]
+        return [*route.fill(np.arange(1), route.plan.size), single]
 
     def _pad(self, parts: Iterator[MicroBatch], load_padding: Callable[[], MicroBatch]) -> Iterator[MicroBatch]:
-        while True:
-            part = next(parts, None)
-            if not self._ranks.max_in_lockstep(int(part is not None)):
-                return
+        if isinstance(self.planner, ShardedPlanner):
+            yield from self.planner.pad(parts, load_padding)
+            return
+        while any(self._ranks.gather_in_lockstep((part := next(parts, None)) is not None)):
             yield part or load_padding()
 
     def _load_padding(self, step: int, sample: Indices) -> MicroBatch:
         examples = np.concatenate([group.examples for group in self.units.list_groups(sample[:1])])
-        return replace(self._list_attempts(step, int(examples[0]))[0], size=0)
+        return self._load_alone(step, int(examples[0])).as_padding()
 
 
 def _copy_to_heap(part: MicroBatch) -> MicroBatch:

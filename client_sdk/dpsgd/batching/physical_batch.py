@@ -119,6 +119,8 @@ class BatchSearch:
         share = _GPU_SHARE if self.data.device.type == "cuda" else _HOST_SHARE
         if self.runner.is_sharded and self.losses.example_losses is not None:
             size = self._grow(single, limit, first, first + share * max(0, spare), free)
+        elif self.runner.is_sharded:  # its planner measures nothing, and each slot also holds an example's gradients
+            size = self._agree(1 + share * max(0, spare) / max(first - self._count_gradient_bytes(), first / 8), limit)
         else:  # the planner measures each shape's passes, so this only limits the examples that are loaded together
             size = self._agree(1 + share * max(0, spare) / self._forward_bytes, limit)
         self.size = size if 1 < limit > size else None

@@ -24,8 +24,6 @@ def find_batchable(runner: Runner, losses: Losses, data: Batches, template: Any)
         try:
             obstacle = probe.find_batching_obstacle()
         except ConfigError as error:
-            if runner.is_sharded:
-                raise
             obstacle = str(error)
         return (None, obstacle or "it fails on another rank") if runner.any(bool(obstacle)) else (probe.example, "")
     return None, "no synthetic example suits the task"

@@ -1,34 +1,29 @@
 """Task validation before DP-SGD, and the choice of its clipper.
 
 A probe on a few records can refuse a task or warn of it, but has no say in the path. ``passes/planning.py`` chooses
-that for each shape. Only a sharded model takes the path that is found here, on synthetic values.
+that for each shape. Only the site's policy, or a sharded model's collate function, rules out groups here.
 """
 
 from __future__ import annotations
 
 import logging
 from collections.abc import Callable
-from contextlib import suppress
 from dataclasses import dataclass, replace
 
 from torch import nn
 
 from ....core.memory import trim_heap
-from ....errors import CannotLearn
 from ...config.data_rules import get_data_rules
 from ...losses import PerExampleLoss
 from ...training.trainer import Batches
 from ..gradients.model_state import has_statistics
 from ..loading.failures import log_locally, log_path
-from ..loading.sampling import BATCHED, GRAPH, LOOP
+from ..loading.sampling import GRAPH, LOOP
 from ..loading.stacking import is_stacking
 from ..loss.losses import Losses
 from ..paths.clipper import Clipper, SingleExampleClipper
 from ..runner import Runner
-from .batch_trial import find_batchable
-from .passes import read_templates
 from .probe import Probe, hash_task, open_probe
-from .synthetic import describe_shapes
 
 log = logging.getLogger(__name__)
 
@@ -48,14 +43,14 @@ class ClippingPath:
         build: makes the clipper for a model.
         at_once: the largest number of examples in one forward pass; None for the default of ``DpSgd``.
         writes_frozen: whether the forward pass writes frozen parameters.
-        name: ``GRAPH`` if each shape is tried, and else ``BATCHED`` or ``LOOP``.
+        name: ``GRAPH`` if each shape is tried, and else ``LOOP``.
         reason: why a sharded model runs one example at a time.
     """
 
     build: Callable[[nn.Module], Clipper]
     at_once: int | None
     writes_frozen: bool
-    name: str = BATCHED
+    name: str = GRAPH
     reason: str = ""
 
 
@@ -150,7 +145,7 @@ def _recall_or_choose(runner: Runner, probe: Probe, data: Batches, losses: Losse
     losses.verdicts.clear()
     if probe.is_usable:
         _warn_of_changes(runner.model, probe, losses)
-    path = _choose_clipper(runner, probe, data, losses, at_once)
+    path = _choose_clipper(runner, probe, data, at_once)
     if digest is not None:
         losses.verdicts[digest] = path.writes_frozen, path.name, path.reason
     return path
@@ -163,26 +158,13 @@ def _recall(runner: Runner, verdict: tuple[bool, str, str], at_once: int | None)
     return ClippingPath(runner.build_clipper, 1 if name == LOOP else at_once, writes_frozen, name, reason)
 
 
-def _choose_clipper(runner: Runner, probe: Probe, data: Batches, losses: Losses, at_once: int | None) -> ClippingPath:
-    name, reason = GRAPH, ""
-    if runner.is_sharded:
-        if probe.is_usable:
-            probe.require_clippable()
-        reason = "" if at_once == 1 else _find_sharded_obstacle(runner, data, losses)
-        name = LOOP if reason or at_once == 1 else BATCHED
-    return _recall(runner, (probe.writes_frozen, name, reason), at_once)
-
-
-def _find_sharded_obstacle(runner: Runner, data: Batches, losses: Losses) -> str:
-    if not is_stacking(data.collate):
-        return "the model is sharded, and the collate function may give examples different shapes"
-    if losses.example_losses is None:
-        return "the model is sharded, and the task has no example_losses"
-    with suppress(CannotLearn):
-        single = next(read_templates(data, runner.any)).single
-        if not runner.any(describe_shapes(single) is None):
-            return find_batchable(runner, losses, data, single)[1]
-    return "the batch holds values other than plain, dense tensors, strings and sizes"
+def _choose_clipper(runner: Runner, probe: Probe, data: Batches, at_once: int | None) -> ClippingPath:
+    reason = ""
+    if runner.is_sharded and probe.is_usable:
+        probe.require_clippable()
+    if runner.is_sharded and not is_stacking(data.collate):
+        reason = "the model is sharded, and the collate function may give examples different shapes"
+    return _recall(runner, (probe.writes_frozen, LOOP if reason else GRAPH, reason), at_once)
 
 
 def _is_independent(model: nn.Module, loss: PerExampleLoss) -> bool:

@@ -30,6 +30,8 @@ _SUM = "statistics of the records"  # the spaces set it apart from parameter nam
 _ERROR, _INPUT = "error at ", "input at "  # prefixes of the name of a layer's bias
 _MAX_VALUES = 1 << 24  # of the centred layers' per-sample gradients in one forward pass
 
+Gather = Callable[[Mapping[str, PerSampleGradient]], Mapping[str, PerSampleGradient]]  # see ``Ranks.gather_gradients``
+
 
 class Summarising(Clipper, Protocol):
     """A clipper that sums other statistics than the gradient."""
@@ -43,9 +45,9 @@ class SampleSummer(Protocol):
     """A way to sum over a Poisson sample of privacy units, in one process or on a cluster."""
 
     def sum_sample(
-        self, wrap: Callable[[Clipper], Summarising], limit: int, rate: float, outputs: Mapping[str, Tensor]
+        self, wrap: Callable[[Clipper, Gather], Summarising], limit: int, rate: float, outputs: Mapping[str, Tensor]
     ) -> dict[str, Tensor]:
-        """Return the sums of ``wrap(clipper)``, without noise, with at most ``limit`` examples per forward pass."""
+        """Return the sums of the wrapped clipper, without noise, with at most ``limit`` examples per forward pass."""
         ...
 
 
@@ -85,6 +87,7 @@ class _StatisticsClipper:
     """
 
     clipper: Clipper
+    gather: Gather
     structure: Structure
     centred: Collection[Layer]
     initial: bool
@@ -104,7 +107,7 @@ class _StatisticsClipper:
         return self.complete({**gradients, LOSS: DenseGradient(kept[-1].detach().float().reshape(size))})
 
     def complete(self, gradients: Mapping[str, PerSampleGradient]) -> Mapping[str, PerSampleGradient]:
-        further: dict[str, Tensor] = {}
+        gradients, further = self.gather(gradients), dict[str, Tensor]()
         with torch.no_grad(), full_precision(gradients[LOSS].materialise().device):
             for layer in self.structure.layers:
                 further |= self._factorise(layer, gradients)
