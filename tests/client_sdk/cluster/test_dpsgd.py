@@ -18,13 +18,14 @@ from cluster_private_cases import (
     Case,
     Clipping,
     Found,
+    changing_on_one_replica,
     found,
     one_at_a_time,
     trained_on_few,
-    unbatchable_on_one_replica,
 )
 from foedus.client_sdk.config import SiteConfig
 from foedus.client_sdk.config.cluster import ParallelLayout
+from foedus.client_sdk.dpsgd.loading.sampling import BATCHED, GRAPH
 from foedus.client_sdk.rounds.loading import load_tasks
 from foedus.client_sdk.task import PrivateTask, Task, TrainingJob
 from foedus.client_sdk.training.algorithm.runner import train_model
@@ -47,21 +48,24 @@ OTHERS = [
     Case(L(dp=2, shard=True), "ragged"),
     Case(L(dp=2, shard=True), "cnn"),
     Case(L(dp=2), "cnn-counting"),
-    Case(L(dp=2), "ragged", batched=False),
-    Case(L(dp=2, shard=True), "cnn-counting", batched=False),
-    Case(L(dp=2, shard=True), "adapted", batched=False),
-    Case(L(tp=2), batched=False),
+    Case(L(dp=2), "ragged"),
+    Case(L(dp=2, shard=True), "cnn-counting"),
+    Case(L(dp=2, shard=True), "adapted"),
+    Case(L(dp=2, shard=True), batched=True),
+    Case(L(tp=2), by_sequence=True, batched=True),
     Case(L(dp=2), per_person=True),
     Case(L(dp=2, shard=True), per_person=True),
-    Case(L(dp=2, shard=True), "cnn", per_person=True),
-    Case(L(dp=2, shard=True), "ragged", batched=False, per_person=True),
+    Case(L(dp=2, shard=True), "cnn", batched=True, per_person=True),
+    Case(L(dp=2, shard=True), "ragged", per_person=True),
     Case(L(tp=2), by_sequence=True, per_person=True),
     Case(L(dp=2, tp=2, shard=True), per_person=True),
+    Case(L(dp=2, tp=2), batched=True),
 ]
 WRONG_SUMS = [
     Case(L(tp=2), mistake="replicas of a weight counted twice"),
     Case(L(tp=2), mistake="a shard ignored"),
-    Case(L(tp=2), by_sequence=True, mistake="parts not added"),
+    Case(L(tp=2), by_sequence=True, batched=True, mistake="parts not added"),
+    Case(L(tp=2), by_sequence=True, mistake="parts of a graph not added"),
     Case(L(dp=2, tp=2, shard=True), mistake="norms over all ranks"),  # other replicas do not pass in lockstep
 ]
 WRONG_NOISE = Case(L(tp=2), mistake="noise by rank")
@@ -125,6 +129,8 @@ def are_same(case: Case) -> bool:
 def test_clipped_sums_are_those_of_one_process_and_the_same_bits_on_all_ranks(case: Case) -> None:
     assert far(case) < 1e-6
     first, *others = ranks(case)
+    if case.model != "ragged":
+        assert first.paths == {BATCHED if case.batched else GRAPH}
     for other in others:
         for mine, its in zip(first.sums, other.sums, strict=True):
             assert all(np.array_equal(mine[name], value) for name, value in its.items())
@@ -178,8 +184,9 @@ def test_ranks_stay_in_step_though_most_are_dealt_nothing_and_never_repeat_their
         assert not np.array_equal(states[0]["head.weight"], states[1]["head.weight"])
 
 
-def test_sharded_replicas_give_up_a_batch_together() -> None:
-    for before, after in launch(unbatchable_on_one_replica, 2):
+@pytest.mark.parametrize("batched", [False, True], ids=["graph", "batched"])
+def test_sharded_replicas_stay_in_step_if_the_code_of_one_changes(batched: bool) -> None:
+    for before, after in launch(changing_on_one_replica, 2, batched):
         assert norm({name: after[name] - value for name, value in before.items()}) < 1e-6 * norm(before)
 
 

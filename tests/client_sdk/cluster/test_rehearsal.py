@@ -67,7 +67,8 @@ def test_ranks_agree_on_the_physical_batch_of_the_fullest(tmp_path, layout, faul
     task = on_cluster(tmp_path, layout)
     start = task.initial(0)
     found, expected = (one.train_privately(start, JOB).model.trainable_D for one in (task, breaking_task.task()))
-    assert 1 < task.task.rehearsals.limit_batch_size(JOB, None) < 6
+    if layout != {"dp": 2}:  # there, each replica measures its own passes
+        assert 1 < task.task.rehearsals.limit_batch_size(JOB, None) < 6
     assert found == pytest.approx(expected, abs=1e-4)
 
 

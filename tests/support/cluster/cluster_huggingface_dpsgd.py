@@ -11,6 +11,7 @@ import transformers
 from cluster_cases import CPU
 from cluster_tensor_cases import load, make_task
 from foedus.client_sdk.cluster.training.dpsgd import build_rank_dp_sgd
+from foedus.client_sdk.dpsgd.loading.sampling import GRAPH, LOOP
 from foedus.client_sdk.task import DpSgdParameters
 from foedus.client_sdk.training.conversion import load_model
 from foedus.client_sdk.training.trainer import Batches
@@ -116,7 +117,7 @@ def compare(name, layout, declared=True, settings=None):
     model.parts[0].train()
     with observe_passes() as passes:
         method.differentiate(0, np.arange(COUNT))
-    assert any(one.num_slots > 1 and one.error is None for one in passes) == (method.at_once > 1)
+    assert passes.paths == {GRAPH if method.at_once > 1 else LOOP}, (name, passes.paths)
     grads = {key: model.parts[0].get_parameter(key).grad for key in expected}
     found = {
         key: COUNT * (g.full_tensor() if isinstance(g, DTensor) else g).double().numpy() for key, g in grads.items()

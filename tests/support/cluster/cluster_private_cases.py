@@ -16,6 +16,7 @@ from cluster_shards import to_shard
 from foedus.client_sdk.cluster.mesh import make_mesh
 from foedus.client_sdk.cluster.parallel.build import parallelize_model
 from foedus.client_sdk.cluster.parallel.dp_clipping import ShardedClipper, TensorParallelView
+from foedus.client_sdk.cluster.parallel.dp_graphs import MeshShards
 from foedus.client_sdk.cluster.parallel.gradient_norm import to_local
 from foedus.client_sdk.cluster.parallel.sharded import ShardedModel
 from foedus.client_sdk.cluster.training.dpsgd import build_rank_dp_sgd
@@ -31,6 +32,7 @@ from foedus.client_sdk.task import DpSgdParameters
 from foedus.client_sdk.tasks.torch_task import TorchTask
 from foedus.client_sdk.training.trainer import Batches
 from foedus.plan import ExamplePrivacy
+from observed_passes import observe_passes
 from torch.distributed.tensor import DTensor
 
 CLIP_NORM, LITTLE, MUCH = 1.0, 1e-9, 2.0  # noise multipliers: too small to see, and large
@@ -43,20 +45,25 @@ PERSON_SAMPLES = ([], [3], [0, 3, 2, 5, 4, 7, 6, 8, 9, 1])  # two replicas get u
 
 Clipping = Literal["flat", "per-layer", "adaptive"]
 Mistake = Literal[
-    "replicas of a weight counted twice", "a shard ignored", "parts not added", "norms over all ranks", "noise by rank"
+    "replicas of a weight counted twice",
+    "a shard ignored",
+    "parts not added",
+    "parts of a graph not added",
+    "norms over all ranks",
+    "noise by rank",
 ]
 
 
 @dataclass(frozen=True)
 class Case:
-    """One model in one layout, with a mistake or without."""
+    """One model in one layout, with a mistake or without. A ``batched`` one has a loss that cannot be traced."""
 
     layout: ParallelLayout
     model: ModelName = "tied"
     by_sequence: bool = False
     mistake: Mistake | None = None
     clipping: Clipping = "flat"
-    batched: bool = True
+    batched: bool = False
     per_person: bool = False
     compression: str = "none"
 
@@ -69,11 +76,13 @@ class Found:
         sums: the clipped sum of each sample, every tensor in full; with a mistake, of the last alone.
         noise: of some steps without examples (with a mistake, of one), this rank's pieces by name and place. The
             second half repeats the step numbers with a new method, as after a resume.
+        paths: those of the passes for ``sums``.
     """
 
     case: Case
     sums: list[dict[str, np.ndarray]]
     noise: dict[tuple[str, tuple[int, ...]], np.ndarray]
+    paths: set[str]
 
 
 @dataclass(frozen=True)
@@ -108,6 +117,7 @@ class Group:
 
 
 def example_losses(model, batch):
+    batch[1].numpy()  # ends a trace
     logits, targets = model(batch[0]), batch[1]
     losses = torch.nn.functional.cross_entropy(logits.flatten(0, -2), targets.flatten(), reduction="none")
     return losses.view(len(targets), -1).mean(1)
@@ -123,7 +133,8 @@ def _found(case: Case) -> Found:
     with _mistaken(case.mistake), patch.object(buckets, "BUCKET_VALUES", SMALL_BUCKET):
         group = Group.of(case)
         little, much = group.dp_sgd(LITTLE, case.clipping), group.dp_sgd(MUCH, case.clipping)
-        sums = [_sums(group, little, step, sample) for step, sample in enumerate(samples)]
+        with observe_passes() as passes:
+            sums = [_sums(group, little, step, sample) for step, sample in enumerate(samples)]
         steps = []
         for step in range(1 if case.mistake else NOISY_STEPS):
             if step == NOISY_STEPS // 2:
@@ -131,7 +142,7 @@ def _found(case: Case) -> Found:
             much.differentiate(step % (NOISY_STEPS // 2), np.array([], dtype=np.int64))
             steps.append({_place(name, p): to_local(p.grad).flatten() for name, p in group.parameters.items()})
     noise = {place: EXPECTED * torch.stack([step[place] for step in steps]).numpy() for place in steps[0]}
-    return Found(case, sums, noise)
+    return Found(case, sums, noise, passes.paths)
 
 
 def trained_on_few(layouts: list[ParallelLayout]) -> list[dict[str, np.ndarray]]:
@@ -147,9 +158,9 @@ def trained_on_few(layouts: list[ParallelLayout]) -> list[dict[str, np.ndarray]]
     return states
 
 
-def unbatchable_on_one_replica() -> tuple[dict[str, np.ndarray], dict[str, np.ndarray]]:
+def changing_on_one_replica(batched: bool) -> tuple[dict[str, np.ndarray], dict[str, np.ndarray]]:
     """The sums under FSDP2 before and after rank 1 starts to reorder its examples, which the probe has not seen."""
-    group = Group.of(Case(ParallelLayout(dp=2, shard=True)))
+    group = Group.of(Case(ParallelLayout(dp=2, shard=True), batched=batched))
     method, sample = group.dp_sgd(LITTLE, "flat"), SAMPLES[-1][:-1]
     before = _sums(group, method, 0, sample)
     if dist.get_rank():
@@ -204,6 +215,8 @@ def _mistaken(mistake: Mistake | None) -> AbstractContextManager[Any]:
             return patch.object(ShardedClipper, "_total", lambda _self, squared: squared)
         case "parts not added":
             return patch.object(TensorParallelView, "gradient", lambda *args: shared(*map(_local, args)))
+        case "parts of a graph not added":
+            return patch.object(MeshShards, "shard_gradient", lambda _self, _parameter, grad: to_local(grad))
         case "norms over all ranks":
             return patch.object(ShardedClipper, "_total", lambda _self, squared: dist.all_reduce(squared) or squared)
         case "noise by rank":

@@ -2,12 +2,15 @@
 
 import os
 from dataclasses import replace
+from functools import cache
 from pathlib import Path
 
 import raising_task
 import torch
 from foedus import PooledMetrics, TorchTask
-from foedus.client_sdk.dpsgd.vmap.group import get_group, is_batched, unobserved
+from foedus.client_sdk.dpsgd.graph.engine import GraphEngine
+from foedus.client_sdk.dpsgd.graph.frozen_outputs import FrozenOutputs
+from foedus.client_sdk.dpsgd.tracing.recording import get_recorder
 from torch import nn
 from torch.nn.functional import cross_entropy
 from torch.utils.data import TensorDataset
@@ -30,17 +33,29 @@ def take_notes(folder, name):
     return notes
 
 
-def count_rows(x):
-    return len(x) * (get_group().size if is_batched(x) else 1)
-
-
 def count_records(x):
     """Count the distinct records among a pass's inputs, and so neither copies nor synthetic examples."""
-    with unobserved():
-        if is_batched(x):
-            with get_group().suspend():
-                return count_records(get_group().unwrap(x))
-        return int(torch.isin(INPUTS[:, 0], x[..., 0]).sum())
+    return 0 if get_recorder() else int(torch.isin(INPUTS[:, 0], x[..., 0]).sum())
+
+
+@cache
+def observe_graphs(folder):
+    """Make a rank take the same notes of a graph's passes, which run none of the task's code."""
+    run, fetch = GraphEngine.run, FrozenOutputs.fetch
+
+    def run_and_note(self, graph, batch_B, seeds, *others):
+        note(folder, "passes", len(seeds))
+        note(folder, "grouped", count_records(batch_B[0]))
+        return run(self, graph, batch_B, seeds, *others)
+
+    def fetch_and_note(self, scope, inputs, encode):
+        def encode_and_note(rows):
+            note(folder, "records", sum(map(count_records, rows.values())))
+            return encode(rows)
+
+        return fetch(self, scope, inputs, encode_and_note)
+
+    GraphEngine.run, FrozenOutputs.fetch = run_and_note, fetch_and_note
 
 
 class Encoder(nn.Module):
@@ -49,7 +64,7 @@ class Encoder(nn.Module):
         self.folder, self.layers = folder, nn.ModuleList(nn.Linear(WIDTH, WIDTH) for _ in range(2))
 
     def forward(self, x):
-        note(self.folder, "encoded", count_rows(x))
+        note(self.folder, "encoded", len(x))
         note(self.folder, "records", count_records(x))
         for layer in self.layers:
             x = layer(x).tanh()
@@ -67,9 +82,11 @@ class Classifier(nn.Module):
 
 def encoding(folder, at_once=AT_ONCE):
     """A head on a frozen encoder, whose layers are the model's blocks."""
+    if "RANK" in os.environ:
+        observe_graphs(folder)
 
     def losses(model, batch):
-        note(folder, "passes", count_rows(batch[0]))
+        note(folder, "passes", len(batch[0]))
         note(folder, "grouped", count_records(batch[0]))
         return cross_entropy(model(batch[0]), batch[1], reduction="none")
 

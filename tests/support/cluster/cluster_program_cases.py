@@ -12,7 +12,6 @@ from foedus.client_sdk.cluster.training.dpsgd import RankRunner, build_rank_dp_s
 from foedus.client_sdk.config.cluster import ClusterSettings
 from foedus.client_sdk.dpsgd.checks.learnability import require_learnable
 from foedus.client_sdk.dpsgd.checks.passes import open_passes, trial_mode
-from foedus.client_sdk.dpsgd.checks.validation import choose_path
 from foedus.client_sdk.dpsgd.loading.sampling import GRAPH
 from foedus.client_sdk.dpsgd.loading.stacking import is_stacking
 from foedus.client_sdk.task import DpSgdParameters, TrainingJob
@@ -20,6 +19,7 @@ from foedus.client_sdk.tasks.torch_dp_sgd import TaskDpSgd
 from foedus.client_sdk.training.loading import CPU
 from foedus.errors import FoedusError
 from foedus.plan import ExamplePrivacy, LocalTraining
+from observed_passes import observe_passes
 from torch import nn
 
 with patch.object(sys, "path", [str(Path(__file__).parents[3] / "benchmarks" / "support"), *sys.path]):
@@ -43,8 +43,8 @@ def disable_dropout(module):
 def compare(name, layout):
     """Return the larger relative error of the ranks' clipped sums, with only a loss and with ``example_losses``.
 
-    Under ``vmap``, an example has the dropout masks of one process. A sharded model draws others on the batched path,
-    and if its collate function pads, so that each example runs alone.
+    In a graph, an example has the dropout masks of one process. A sharded model draws others if its collate function
+    pads, so that each example runs alone.
     """
     task = ALL[name].task(ALL[name].draw(COUNT, 0))
     data = task.training_batches(JOB, CPU, private=True)
@@ -53,13 +53,16 @@ def compare(name, layout):
     with trial_mode(runner, data):
         require_learnable(open_passes(runner, task.private_losses, data))
     plain = replace(task, example_losses=None)
-    path, reference = choose_path(runner.model, data, plain.private_losses, None, runner), task.fresh()
-    if runner.is_sharded and not is_stacking(data.collate):
+    reference, runs_alone = task.fresh(), runner.is_sharded and not is_stacking(data.collate)
+    if runs_alone:
         disable_dropout(runner.model)
         disable_dropout(reference)
-    elif path.name != GRAPH:
-        return path.reason
-    error = find_error(build_rank_dp_sgd(model, plain, data, JOB.seed, TERMS, None), plain, reference, data)
+    method = build_rank_dp_sgd(model, plain, data, JOB.seed, TERMS, None)
+    with observe_passes() as passes:
+        method.sum_first_step()
+    if runner.is_sharded and not runs_alone and passes.paths != {GRAPH}:
+        return f"the paths are {passes.paths}"
+    error = find_error(method, plain, reference, data)
     if task.example_losses is None:
         return error
     disable_dropout(runner.model)

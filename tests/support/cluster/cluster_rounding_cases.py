@@ -9,12 +9,14 @@ from cluster_cases import CPU, TRAINING
 from foedus import TorchTask
 from foedus.client_sdk.cluster.mesh import make_mesh
 from foedus.client_sdk.cluster.parallel.build import parallelize_model
+from foedus.client_sdk.cluster.parallel.tensor_check import TensorParallelConfig
 from foedus.client_sdk.cluster.training import dpsgd
 from foedus.client_sdk.config.cluster import ClusterSettings
-from foedus.client_sdk.dpsgd.loading.sampling import PoissonSampler
+from foedus.client_sdk.dpsgd.loading.sampling import BATCHED, GRAPH, PoissonSampler
 from foedus.client_sdk.task import DpSgdParameters
 from foedus.client_sdk.training.trainer import Batches
 from foedus.plan import ExamplePrivacy
+from observed_passes import observe_passes
 from torch import nn
 
 NUM, EXPECTED, SECRET = 96, 24, bytes(range(32))
@@ -36,14 +38,15 @@ class Cancelling(nn.Module):
             first, _, last = self.layers
             first.weight[:] = torch.randn(16, 11, generator=torch.Generator().manual_seed(0)) / 4
             first.weight[-1], first.bias[:] = first.weight[:-1].mean(0), 10
-            last.weight[:], last.bias[:], self.rows.weight[:] = 1e8, 0.5, 1
+            last.weight[:], last.bias[:], self.rows.weight[:] = 1e8, 0, 1
             last.weight[:, -1] = -15e8
 
     def forward(self, features, index):
-        return (self.layers(features) * self.rows(index)).sum(1)
+        return ((self.layers(features) + 0.5) * self.rows(index)).sum(1)
 
 
 def compute_losses(model, batch):
+    batch[1].numpy()  # ends a trace
     return model(*batch)
 
 
@@ -60,6 +63,7 @@ def make_task(batched):
         model=Cancelling,
         loss=(lambda model, batch: model(*batch).mean()) if batched else compute_branching_loss,
         example_losses=compute_losses if batched else None,
+        tensor_parallel={"layers.0": "colwise", "layers.2": "rowwise"},
         train_data=lambda: torch.utils.data.TensorDataset(features, indices),
     )
 
@@ -80,9 +84,13 @@ def read_gradients(layout, batched, seed):
 def _sum_rows(layout, batched, samples):
     task = make_task(batched)
     data = Batches(task.train_data(), EXPECTED, task.collate, CPU)
-    model = parallelize_model(task, make_mesh(layout, "cpu"), ClusterSettings(), TRAINING, CPU, data.batch(range(2)))
+    # A trial would refuse the layout, whose rounding differs from that of one process.
+    plan_tp, mesh = lambda _blocks: TensorParallelConfig(task.tensor_parallel), make_mesh(layout, "cpu")
+    model = parallelize_model(task, mesh, ClusterSettings(), TRAINING, CPU, data.batch(range(2)), plan_tp=plan_tp)
     terms = DpSgdParameters(ExamplePrivacy(noise_multiplier=1.0), NUM, EXPECTED, len(samples), 1.0)
     with patch.object(dpsgd, "fresh_secret", lambda: SECRET):
         method = dpsgd.build_rank_dp_sgd(model, task, data, 3, terms, None)
-        with patch.object(PoissonSampler, "draw", side_effect=samples):
-            return [method.sum_first_step()["rows.weight"].numpy() for _ in samples]
+        with patch.object(PoissonSampler, "draw", side_effect=samples), observe_passes() as passes:
+            sums = [method.sum_first_step()["rows.weight"].numpy() for _ in samples]
+    assert passes.paths == {BATCHED if batched else GRAPH}, passes.paths
+    return sums
