@@ -16,6 +16,7 @@ from foedus.client_sdk.diagnostics.task_check import check_task
 from foedus.client_sdk.dpsgd.paths.clipper import GraphClipper, SingleExampleClipper
 from foedus.client_sdk.dpsgd.ranks import Ranks
 from foedus.client_sdk.dpsgd.step import DpSgd
+from foedus.client_sdk.dpsgd.graph.call_log import CallLog
 from foedus.client_sdk.dpsgd.tracing.recording import get_recorder
 from foedus.client_sdk.task import DpSgdParameters
 from foedus.client_sdk.tasks.torch_dp_sgd import TaskDpSgd
@@ -283,7 +284,8 @@ def test_a_trial_sees_no_record_and_none_of_the_servers_trainable_weights():
         model.head.weight.data *= scale
 
         def features(model, x, lengths):
-            if passes.current is None and get_recorder() is None:
+            is_compared = any(isinstance(mode, CallLog) for mode in torch.overrides._get_current_function_mode_stack())
+            if passes.current is None and get_recorder() is None and not is_compared:
                 seen.append((x.clone(), model.head.weight.detach().clone()))
             return masked_mean(model, x, lengths)
 
