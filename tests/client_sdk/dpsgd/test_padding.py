@@ -13,10 +13,10 @@ from foedus import Standardize, TorchTask
 from foedus.client_sdk.config.data_rules import DataRules, use_data_rules
 from foedus.client_sdk.data.people.identifiers import group_by_person
 from foedus.client_sdk.diagnostics.task_check import check_task
+from foedus.client_sdk.dpsgd.graph.call_log import CallLog
 from foedus.client_sdk.dpsgd.paths.clipper import GraphClipper, SingleExampleClipper
 from foedus.client_sdk.dpsgd.ranks import Ranks
 from foedus.client_sdk.dpsgd.step import DpSgd
-from foedus.client_sdk.dpsgd.graph.call_log import CallLog
 from foedus.client_sdk.dpsgd.tracing.recording import get_recorder
 from foedus.client_sdk.task import DpSgdParameters
 from foedus.client_sdk.tasks.torch_dp_sgd import TaskDpSgd
