@@ -83,7 +83,7 @@ class MeshShards(Shards):
     @cached_property
     def _unsharded(self) -> dict[nn.Parameter, tuple[nn.Parameter, Any]]:
         """The parameter that FSDP2 swaps in for each sharded one, with its unit. It keeps its storage object."""
-        found = {}
+        found: dict[nn.Parameter, tuple[nn.Parameter, Any]] = {}
         for unit in self._model.modules():
             if isinstance(unit, FSDPModule):
                 sharded = list(unit.parameters())

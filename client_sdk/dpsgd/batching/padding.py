@@ -35,6 +35,7 @@ from ..loading.stacks import list_stackable
 from ..loss.losses import Losses
 from ..paths.clipper import trainable_parameters
 from ..runner import Runner
+from ..tracing.shards import Shards
 
 # Above 16, padding adds at most half of a sequence's length. Longer sequences have enough work for a pass of their own.
 LENGTHS = (8, 16, 24, 32, 48, 64, 96, 128, 192, 256, 384, 512)
@@ -162,7 +163,7 @@ class Padding:
             has_gradient |= bool(expected.any())
         if not has_gradient or len(list_stackable(singles)) > 1:
             return False
-        tracer, traces = Tracer(self._model, self._data.device), []
+        tracer, traces = Tracer(self._model, self._data.device, Shards()), []
         for single in singles[:2]:
             with keep_attention_masks(anywhere=True):
                 traces.append(tracer.trace(partial(self._losses, self._model, size=1), single, 0, ()).trace)

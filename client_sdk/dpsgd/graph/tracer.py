@@ -147,7 +147,7 @@ def differentiate(loss: Tensor, parameters: Mapping[str, Tensor], shards: Shards
 
     with _PythonCalls() as calls, ExitStack() as hooks:
         for name, parameter in parameters.items() if shards.is_sharded else ():
-            hooks.enter_context(parameter.register_hook(partial(keep, name)))
+            hooks.enter_context(parameter.register_hook(partial(keep, name)))  # type: ignore[no-untyped-call]
         grads = torch.autograd.grad(outputs, inputs, allow_unused=True)
     recorder.trace.reads_state |= calls.is_seen
     return {name: kept.get(name, grad) for name, grad in zip(parameters, grads, strict=True) if grad is not None}

@@ -198,7 +198,7 @@ class TrialPlanner(Planner):
     def _prepare(self, courses: Courses, size: int, outcomes: Outcomes, num_known: int) -> ExampleGraph | None:
         with self._note_failure():
             return self._find_graph(courses, size, outcomes, num_known)
-        return None
+        return None  # type: ignore[unreachable]
 
     def _find_graph(self, courses: Courses, size: int, outcomes: Outcomes, num_known: int) -> ExampleGraph | None:
         graphs = self.engine.find(courses, outcomes)

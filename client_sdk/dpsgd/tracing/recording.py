@@ -47,7 +47,7 @@ def get_recorder() -> Recorder | None:
 @contextmanager
 def unrecorded() -> Iterator[None]:
     """Keep a block's operators out of the running trace."""
-    with torch._C.DisableTorchFunction(), _disable_current_modes():  # type: ignore[no-untyped-call]
+    with torch._C.DisableTorchFunction(), _disable_current_modes():
         yield
 
 

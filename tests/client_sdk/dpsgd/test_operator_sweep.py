@@ -13,6 +13,7 @@ import torch
 from foedus.client_sdk.dpsgd.graph.example_graph import ExampleGraph
 from foedus.client_sdk.dpsgd.graph.program import NUMBERS
 from foedus.client_sdk.dpsgd.graph.tracer import Tracer, differentiate
+from foedus.client_sdk.dpsgd.tracing.shards import Shards
 from foedus.client_sdk.training.loading import CPU
 from torch import Tensor, nn
 from torch.nn import functional
@@ -245,7 +246,7 @@ def check_sample(function, sample):
     for own, trains in divisions:
         call, first = Call(function, sample, own, trains=trains), [leaves[place].contiguous() for place in own]
         second = [tensor.flatten().roll(1).reshape(tensor.shape) for tensor in first]
-        recording = Tracer(call, CPU).trace(partial(compute, call, differentiate), first, 0, ())
+        recording = Tracer(call, CPU, Shards()).trace(partial(compute, call, differentiate), first, 0, ())
         if run_alone(call, first) is None or recording.trace.obstacle:
             continue
         graph = ExampleGraph(recording.trace, first, CPU, trains=True, min_frozen=None)
