@@ -29,7 +29,7 @@ FLOOR_TESTS := tests/huggingface tests/models tests/client_sdk/adapters tests/cl
     tests/client_sdk/tasks/huggingface tests/end_to_end/test_one_round.py tests/end_to_end/test_command_line.py
 # The tests that need torchvision and timm, and those of DP-SGD that depend most on the version of PyTorch.
 NEWEST_TESTS := tests/examples/templates/test_images.py tests/client_sdk/cluster/test_dpsgd.py \
-    tests/client_sdk/cluster/test_torch_versions.py tests/client_sdk/dpsgd/test_encoder_cache.py tests/client_sdk/dpsgd/test_vmap.py \
+    tests/client_sdk/cluster/test_torch_versions.py tests/client_sdk/dpsgd/test_encoder_cache.py tests/client_sdk/dpsgd/test_graph.py \
     tests/client_sdk/dpsgd/test_isolation.py tests/client_sdk/dpsgd/test_operator_sweep.py
 SMOKE_TESTS := tests/end_to_end/test_one_round.py tests/end_to_end/test_command_line.py
 NEED_DATA := fine_tuning joining layer_choice modes private_language_model private_robust private_tuning real_series real_tables robust_accuracy robust_few_sites
