@@ -246,7 +246,9 @@ def check_sample(function, sample):
     for own, trains in divisions:
         call, first = Call(function, sample, own, trains=trains), [leaves[place].contiguous() for place in own]
         second = [tensor.flatten().roll(1).reshape(tensor.shape) for tensor in first]
-        recording = Tracer(call, CPU, Shards()).trace(partial(compute, call, differentiate), first, 0, ())
+        recording = Tracer(call, CPU, Shards()).trace(
+            partial(compute, call, partial(differentiate, shards=Shards())), first, 0, ()
+        )
         if run_alone(call, first) is None or recording.trace.obstacle:
             continue
         graph = ExampleGraph(recording.trace, first, CPU, trains=True, min_frozen=None)
