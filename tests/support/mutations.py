@@ -1907,7 +1907,7 @@ MUTATIONS = {
     "failed-record-sends-other-replicas-alone": Mutation(
         "Feed._list_attempts",
         "test_an_added_record_changes_no_bit_of_the_other_gradients_on_two_ranks",
-        "*route.fill(np.arange(1), route.plan.size), single",
+        "*route.fill(np.arange(1), size), single",
         "single",
     ),
     "required-path-runs-blocks-of-rows": Mutation(

@@ -264,7 +264,8 @@ class Feed:
             route = replace(route, graph=abandoned.graph, num_known=abandoned.num_known)
         elif route.plan.path != BATCHED:
             return [single]
-        return [*route.fill(np.arange(1), route.plan.size), single]
+        size = route.graph.fit(route.plan.size) if route.graph else route.plan.size
+        return [*route.fill(np.arange(1), size), single]
 
     def _pad(self, parts: Iterator[MicroBatch], load_padding: Callable[[], MicroBatch]) -> Iterator[MicroBatch]:
         if isinstance(self.planner, ShardedPlanner):

@@ -121,18 +121,20 @@ class GraphEngine:
 
         Return none if too many courses are as unusual, as when the code reads an ID. Only the outcomes decide that.
         """
-        route, key, rank = list[ExampleGraph](), 0, 1.0
+        route, key, rank, spread = list[ExampleGraph](), 0, 1.0, 1.0
         while True:
             if (graph := courses.graphs.get(outcomes[:key])) is None:
                 graph = courses.graphs[outcomes[:key]] = self._discover(courses.single, outcomes[:key])
                 self._discovered.add(graph)
+                graph.spread = spread
             route.append(graph)
             pairs = enumerate(zip(outcomes, graph.trace.outcomes, strict=False))
             place = next((place for place, (wanted, found) in pairs if place >= key and wanted != found), None)
             if place is None:
                 return route
-            rank, key = rank * (1 + bool(key) + place - key) * max(1, abs(outcomes[place])), place + 1
-            if rank * min(route[0].num_nodes, _MOST_NODES // 16) > _MOST_NODES:
+            rank, spread = rank * (1 + bool(key) + place - key), spread * max(1, abs(outcomes[place]))
+            key = place + 1
+            if rank * spread * min(route[0].num_nodes, _MOST_NODES // 16) > _MOST_NODES:
                 return []
 
     def check(self, graph: ExampleGraph, size: int) -> str:

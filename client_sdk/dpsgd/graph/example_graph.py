@@ -21,6 +21,8 @@ from .tracer import list_outputs
 
 Outcomes = tuple[float, ...]
 
+_FEWEST_SLOTS = 8
+
 
 @dataclass(slots=True)
 class Compiled:
@@ -51,13 +53,14 @@ class ExampleGraph:
         is_positive: Whether the trace needed positive weights.
         num_nodes: Those of the trace, on the rank that has the most.
         num_examples: Those that have used the graph so far.
+        spread: The product of the sizes that lead to this course. About as many courses share the examples.
     """
 
     def __init__(
         self, trace: Trace, single: Any, device: torch.device, *, trains: bool, min_frozen: float | None
     ) -> None:
         self.trace, self.single, self._device, self._trains = trace, single, device, trains
-        self.is_positive, self.num_nodes, self.num_examples = False, 0, 0
+        self.is_positive, self.num_nodes, self.num_examples, self.spread = False, 0, 0, 1.0
         self._compiled: dict[int, Compiled] = {}
         finished = [node for node in trace.nodes if node.results is not None]
         self._nodes, rename = merge_repeats(finished, trace.num_forward)
@@ -74,6 +77,10 @@ class ExampleGraph:
         self.frozen: FrozenNodes | None = None
         if min_frozen is not None and (split := split_frozen(trace, self._nodes, self._outputs, min_frozen, device)):
             self.frozen, self._nodes, self._outputs = split
+
+    def fit(self, size: int) -> int:
+        """Return this graph's number of slots, given that of its shape. No example has a say in it."""
+        return size if self.spread < 2 else min(size, max(_FEWEST_SLOTS, 2 ** int(size // self.spread).bit_length()))
 
     def compile(self, size: int) -> Compiled:
         """Return the graph for ``size`` slots."""

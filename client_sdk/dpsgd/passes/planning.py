@@ -188,7 +188,7 @@ class TrialPlanner(Planner):
         if (graph := self._prepare(courses, size, outcomes, route.num_known)) is None:
             set_aside(route.stack, rows.tolist())
             return iter(())
-        compiled = graph.compile(size)
+        compiled = graph.compile(size := graph.fit(size))
         if compiled.classes is None:
             compiled.num_surplus += count_collisions(route.stack.draws[rows], size)
             if compiled.num_surplus >= NUM_SLOT_TRIALS:
@@ -209,11 +209,12 @@ class TrialPlanner(Planner):
         if not graphs or (graphs[-1].trace.obstacle and len(graphs[-1].trace.outcomes) <= len(outcomes)):
             return None
         graph = graphs[-1]
-        if not self.engine.bind(graph) or self.engine.check(graph, size):
+        if not self.engine.bind(graph) or self.engine.check(graph, graph.fit(size)):
             return None
         # The start must not change where an example ends, as an obstacle or an operator that raises could.
-        others = [one.compile(size) for one in graphs]
-        may_start = not graph.trace.obstacle and all(one.obstacle == "" and not one.program.looped for one in others)
+        others = [one.compile(one.fit(size)) for one in graphs]
+        may_start = graph.fit(size) == size and not graph.trace.obstacle
+        may_start = may_start and all(one.obstacle == "" and not one.program.looped for one in others)
         if may_start and graph.num_examples > self.engine.find(courses, courses.start)[-1].num_examples:
             courses.start = outcomes
         return graph

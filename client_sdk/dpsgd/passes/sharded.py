@@ -90,7 +90,7 @@ class ShardedPlanner(TrialPlanner):
     def _run_prepare(self, shape: int, size: int, outcomes: Outcomes, num_known: int) -> ExampleGraph | None:
         graph = super()._prepare(list(self._findings.shapes.values())[shape].courses, size, outcomes, num_known)
         if graph is not None:
-            self._graphs[graph] = size
+            self._graphs[graph] = graph.fit(size)
         return graph
 
     def _classify(self, graph: ExampleGraph, size: int) -> None:

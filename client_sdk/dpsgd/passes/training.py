@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
@@ -76,9 +76,12 @@ class TrainingPasses:
             raise ValueError(part.error)
         # An example draws the same random numbers here as it does in a graph.
         is_seeded = isinstance(self.clipper, SingleExampleClipper) and not self.is_alone and part.num_slots == 1
-        seed_1, cache = encode_seeds([part.seed])[0], self.cache if is_seeded and part.members else None
-        caching = cache.attach_alone(("training", int(part.members[0])), seed_1) if cache else nullcontext()
-        with ExampleRandomness(seed_1) if is_seeded else nullcontext(), caching:
+        with ExitStack() as stack:
+            if is_seeded:
+                seed_1 = encode_seeds([part.seed])[0]
+                stack.enter_context(ExampleRandomness(seed_1))
+                if self.cache and part.members:
+                    stack.enter_context(self.cache.attach_alone(("training", int(part.members[0])), seed_1))
             losses = self.runner.forward(self.losses, to_device(part.batch, self.device), part.num_slots)
         return losses if part.size else losses * 0
 

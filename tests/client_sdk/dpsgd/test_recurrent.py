@@ -121,6 +121,19 @@ def test_other_uses_of_a_packed_sequence_see_its_own_length(name):
     torch.testing.assert_close(sum_in_group(model, loss, records)[0], sum_with_pytorch(model, loss, records))
 
 
+def test_the_graph_of_a_length_has_fewer_slots_whatever_the_other_lengths():
+    model, loss = Network(LAYERS["tanh"]), READS_LENGTH["unpacked"]
+
+    def count_slots(lengths):
+        records = draw_records(lengths)
+        with observe_passes(collisions=False) as passes:
+            found = sum_in_group(model, loss, records)[0]
+        torch.testing.assert_close(found, sum_with_pytorch(model, loss, records))
+        return [one.num_slots for one in passes if 0 in one.members][-1]
+
+    assert count_slots([12] * 64) == count_slots([12] + [2] * 63) == 8
+
+
 @pytest.mark.parametrize("loss", [whole, final_state])
 def test_computed_weights_run_for_each_example(loss):
     model, records = Network(LAYERS["gru"]), draw_records()
@@ -140,7 +153,8 @@ def test_a_bad_sequence_changes_no_other(name, dtype):
 
 @pytest.mark.parametrize("loss", [whole, final_state, READS_LENGTH["data"]])
 def test_private_evaluation_runs_recurrent_layers_on_groups(loss):
-    model, records = Network(LAYERS["deep lstm"]), draw_records()
+    lengths = (9, 1, 5, 5, 2) if loss in READS_LENGTH.values() else LENGTHS  # a large size that is read runs alone
+    model, records = Network(LAYERS["deep lstm"]), draw_records(lengths)
     evaluator = Evaluator.for_task(TorchTask(name="t", model=lambda: model, loss=loss, train_data=list))
     with watch_loops() as looped, observe_passes() as passes:
         found = list(evaluator.evaluate_separately(model, Batches(records, 8, default_collate, CPU)))

@@ -2,7 +2,8 @@
 
 import pytest
 import torch
-from foedus.client_sdk.dpsgd.checks.validation import BATCHED, LOOP, choose_path
+from foedus.client_sdk.dpsgd.checks.validation import choose_path
+from foedus.client_sdk.dpsgd.loading.sampling import BATCHED, LOOP
 from foedus.client_sdk.dpsgd.loss.losses import Losses
 from foedus.client_sdk.dpsgd.runner import Runner
 from foedus.client_sdk.dpsgd.step import DpSgd
@@ -29,7 +30,7 @@ class Mixer(nn.Module):
 
     def forward(self, inputs):
         gate = self.gate.detach()
-        if self.is_bounded and gate > 0:  # random weights fail, so a sharded model is probed with the server's
+        if self.is_bounded and gate > 0:  # random weights fail
             raise ValueError("the gate must not be positive")
         outputs = self.linear(inputs)
         return outputs + (gate + current_parameters().get("mix", 0)) * outputs.mean(0)
@@ -90,7 +91,7 @@ def test_new_trainable_weights_need_no_new_comparison(site):
 
 @pytest.mark.parametrize("kind", ["buffer", "frozen", "bounded"])
 def test_server_cannot_pass_with_one_model_and_mix_examples_with_another(site, kind):
-    sees_gate = site.is_sharded or kind != "bounded"  # otherwise the trial replaces it with a random value
+    sees_gate = kind != "bounded"  # otherwise the trial replaces it with a random value
     for gate in (0.0, -2.0, -2.0, 0.0):
         torch.manual_seed(0)
         assert site.uses_batches(Mixer(gate, kind)) == (gate == 0 and sees_gate)
