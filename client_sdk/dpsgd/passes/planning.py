@@ -166,10 +166,12 @@ class TrialPlanner(Planner):
         while self._finished:
             finished, self._finished = self._finished, []
             waiting: dict[tuple[int, Outcomes], tuple[Route, list[int]]] = {}
-            for part, readings_BK in finished:
+            readings = torch.cat([one.flatten().double() for _, one in finished]).cpu()  # one wait for the device
+            sizes = [one.numel() for _, one in finished]
+            for (part, own), flat in zip(finished, torch.split(readings, sizes), strict=True):
                 route, graph = part.route, part.route.graph
                 assert graph is not None  # noqa: S101  (only a graph has readings)
-                routes = graph.route(readings_BK.cpu().double().numpy()[part.slots])
+                routes = graph.route(flat.view(own.shape).numpy()[part.slots])
                 graph.num_examples += part.size - sum(map(len, routes.values()))
                 for outcomes, places in routes.items():
                     rows = part.rows[places].tolist()
