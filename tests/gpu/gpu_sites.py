@@ -38,7 +38,7 @@ def make_task(kind, expected=None):
     elif kind in ("trainer", "lightning"):
         import ported_tasks
 
-        task = ported_tasks.task(kind)
+        task = replace(ported_tasks.task(kind), public_class_weights=True)
     elif kind == "heart":
         task = task_for(hospital="cleveland")
     else:
