@@ -99,12 +99,15 @@ def count_private_step(model, variant, clipping):
 
     task = make_task(model, DEVICE, variant)
     received, totals = task.initial(0), []
-    for steps in (1, 1, 3):  # the first job also rehearses, and tries each shape of the sample
+    for steps in (3, 1, 3):  # the first job also rehearses, and traces and captures each shape of the sample
         training = ADAMW.model_copy(update={"steps": steps, "proximal_mu": 0.1})
         privacy = ExamplePrivacy(noise_multiplier=0.5, clipping=clipping)
         read_counters()
         job = TrainingJob(run="r", round=1, site="s", training=training, seed=1, privacy=privacy)
-        with observe_passes(collisions=False) as passes, patch.object(PoissonSampler, "draw", lambda _: np.arange(8)):
+        with (
+            observe_passes(collisions=False, conditions=False) as passes,
+            patch.object(PoissonSampler, "draw", lambda _: np.arange(8)),
+        ):
             train_model(task, received, job)
         totals.append(read_counters() | {"passes": len(passes)})
     return {name: (totals[2][name] - totals[1][name]) / 2 for name in totals[0]}

@@ -74,8 +74,8 @@ def test_a_private_step_keeps_gradients_on_the_device(worker, model, variant, cl
     worker.require_emulator()
     step = worker.call("count_private_step", model=model, variant=variant, clipping=clipping)
     assert step["kernels"] > 0
-    assert step["synchronisations"] <= 5 + step["passes"], step  # each pass asks once for values out of range
-    assert step["bytes_to_host"] <= 256, step  # each gradient has several kB
+    assert step["synchronisations"] <= 5 + step["passes"], step  # a captured pass is compared once
+    assert step["bytes_to_host"] <= 256 * step["passes"], step  # the conditions; each gradient has several kB
 
 
 @pytest.mark.parametrize("layout", [DP, SHARD], ids=["dp", "shard"])

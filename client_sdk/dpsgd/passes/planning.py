@@ -166,12 +166,11 @@ class TrialPlanner(Planner):
         while self._finished:
             finished, self._finished = self._finished, []
             waiting: dict[tuple[int, Outcomes], tuple[Route, list[int]]] = {}
-            readings = torch.cat([one.flatten().double() for _, one in finished]).cpu()  # one wait for the device
-            sizes = [one.numel() for _, one in finished]
-            for (part, own), flat in zip(finished, torch.split(readings, sizes), strict=True):
+            readings = _copy_to_host([readings_BK for _, readings_BK in finished])
+            for (part, _), readings_BK in zip(finished, readings, strict=True):
                 route, graph = part.route, part.route.graph
                 assert graph is not None  # noqa: S101  (only a graph has readings)
-                routes = graph.route(flat.view(own.shape).numpy()[part.slots])
+                routes = graph.route(readings_BK.double().numpy()[part.slots])
                 graph.num_examples += part.size - sum(map(len, routes.values()))
                 for outcomes, places in routes.items():
                     rows = part.rows[places].tolist()
@@ -319,6 +318,15 @@ class TrialPlanner(Planner):
                 raise
             release_frames(error)
             reasons.append(f"its trial raises {type(error).__name__}: {error}")
+
+
+def _copy_to_host(tensors: Sequence[Tensor]) -> Sequence[Tensor]:
+    """Copy tensors of any dtypes with one wait for their device."""
+    if tensors[0].is_cpu:
+        return tensors
+    joined = torch.cat([one.flatten().view(torch.uint8) for one in tensors]).cpu()
+    parts = torch.split(joined, [one.nbytes for one in tensors])
+    return [part.clone().view(one.dtype).view(one.shape) for part, one in zip(parts, tensors, strict=True)]
 
 
 def _find_budget(device: torch.device, num_processes: int) -> float:
