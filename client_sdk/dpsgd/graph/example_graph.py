@@ -53,7 +53,7 @@ class ExampleGraph:
         is_positive: Whether the trace needed positive weights.
         num_nodes: Those of the trace, on the rank that has the most.
         num_examples: Those that have used the graph so far.
-        spread: The product of the sizes that lead to this course. About as many courses share the examples.
+        spread: The product of the sizes, such as a length, that select this graph. Large sizes are assumed to be rare.
     """
 
     def __init__(
