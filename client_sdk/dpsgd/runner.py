@@ -49,7 +49,8 @@ class Runner:
     def without_ranks(self) -> Runner:
         """Return a runner for trials in which only the ranks that shard this model take part."""
         alone = copy.copy(self)
-        vars(alone).update(any=lambda flag: any(self.shards.gather(flag)))
+        gather = self.shards.gather
+        vars(alone).update(any=lambda flag: any(gather(flag)), sum=lambda values: sum(gather(values)))
         return alone
 
     def any(self, flag: bool) -> bool:

@@ -8,6 +8,7 @@ import pytest
 import torch
 from foedus.client_sdk.dpsgd.loading.sampling import GRAPH, LOOP
 from foedus.client_sdk.dpsgd.paths.clipper import GhostClipper, GraphClipper
+from foedus.client_sdk.dpsgd.runner import Runner
 from foedus.client_sdk.dpsgd.step import DpSgd
 from foedus.client_sdk.task import DpSgdParameters, TrainingJob
 from foedus.client_sdk.tasks.duration import estimate_seconds
@@ -72,7 +73,7 @@ def weigh(read, model, batch):
     return functional.cross_entropy(logits * read(batch, logits), batch["label"])
 
 
-def compare_with_autograd(loss, records, collate, build=build, clipper=GraphClipper):
+def compare_with_autograd(loss, records, collate, build=build, clipper=GraphClipper, runner=Runner):
     """Check a step's clipped sum, and return the paths of its passes."""
     model, expected = build(), 0
     for record in records:
@@ -82,7 +83,7 @@ def compare_with_autograd(loss, records, collate, build=build, clipper=GraphClip
         gradient = gradient.as_subclass(torch.Tensor)
         expected += gradient * min(1, CLIP_NORM / gradient.norm())
     terms = DpSgdParameters(PRIVACY, len(records), len(records), 1, 1.0)
-    step = DpSgd(model, Batches(records, 1, collate, CPU), loss, None, terms, clipper(model))
+    step = DpSgd(model, Batches(records, 1, collate, CPU), loss, None, terms, clipper(model), runner=runner(model))
     with observe_passes() as passes:
         sums = step.sum_first_step()
     torch.testing.assert_close(torch.cat([one.flatten() for one in sums.values()]), expected, atol=1e-4, rtol=1e-4)
@@ -108,6 +109,15 @@ READS = {
 @pytest.mark.parametrize(("read", "paths"), READS.values(), ids=READS)
 def test_each_example_has_the_gradient_of_its_own_metadata(read, paths):
     assert compare_with_autograd(partial(weigh, read), make_records(), collate) == paths
+
+
+def test_a_replica_tries_metadata_without_the_others():
+    class Replica(Runner):
+        def sum(self, _values):
+            pytest.fail("the other replicas may have no example of this shape, and would not take part")
+
+    loss = partial(weigh, READS["nothing"][0])
+    assert compare_with_autograd(loss, make_records(), collate, runner=Replica) == {GRAPH}
 
 
 def test_the_clipper_of_a_sharded_model_accepts_subclasses():
