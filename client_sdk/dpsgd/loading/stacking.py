@@ -145,6 +145,8 @@ def _have_equal_types(examples: Sequence[Any]) -> bool:
     kinds = set(map(type, examples))
     if kinds == {Tensor}:
         return len({tensor.dtype for tensor in examples}) == 1
+    if kinds == {dict}:
+        return len(set(map(tuple, examples))) == 1 and _have_equal_types([tuple(one.values()) for one in examples])
     if kinds in ({tuple}, {list}):
         return len(set(map(len, examples))) == 1 and all(map(_have_equal_types, zip(*examples, strict=True)))
     return kinds in ({int}, {float}) or len(set(map(_list_types, examples))) == 1

@@ -1,6 +1,7 @@
 """An example that raises counts as zero, changes no other example, and is logged at the site."""
 
 import logging
+from collections import OrderedDict
 from dataclasses import replace
 
 import numpy as np
@@ -42,7 +43,11 @@ def test_an_example_that_raises_counts_as_zero(faults, path, ragged, caplog):
 
 
 @pytest.mark.parametrize("path", [GRAPH, BATCHED])
-@pytest.mark.parametrize("pack", [tuple, lambda row: dict(enumerate(row))], ids=["tuple", "dict"])
+@pytest.mark.parametrize(
+    "pack",
+    [tuple, lambda row: dict(enumerate(row)), lambda row: OrderedDict(enumerate(row))],
+    ids=["tuple", "dict", "mapping"],
+)
 def test_an_example_of_another_dtype_changes_no_other(path, pack):
     def losses(model, batch):  # integer labels are classes, and others are regression targets
         outputs = model(batch[0])
