@@ -8,14 +8,16 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Hashable, Iterator, Sequence
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from itertools import product
 from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.autograd.graph import GradientEdge, get_gradient_edge
 
+from ...core.trials import suppress_rejection
 from ..dpsgd.checks.passes import SKETCH_SIZE, Passes
 from ..dpsgd.checks.probe import Noiseless
 from ..dpsgd.checks.synthetic import describe_schema
@@ -29,6 +31,11 @@ COMPARES_EXAMPLES = (
     "learn nothing. Remove it, or define it on one example: use a discrete-time hazard or Weibull likelihood instead "
     "of Cox's, and examples that hold their own negatives instead of in-batch ones."
 )
+NO_MEAN = (
+    "The loss is no mean over the examples of a batch. DP-SGD computes it for each example alone, where a root or a "
+    "division by the batch's weights or class counts has another effect. Drop the root, divide weighted losses by the "
+    "batch size, as in (losses * weights).mean(), and balance classes with public class weights."
+)
 READS_PADDING = (
     "The model's output depends on the padding of a batch. DP-SGD trains without that padding, so predictions in "
     "batches would be wrong. Mask the padding, read a recurrent layer at each sequence's own last step, or pad to a "
@@ -36,6 +43,7 @@ READS_PADDING = (
 )
 
 _MAX_UNEXPLAINED = 0.5  # of a tensor's gradient
+_MAX_DEVIATION = 0.1  # of a pair's gradients; sample weights of 1 and 1.2 stay below it
 _MAX_SHIFT = 0.25  # of the distance between the outputs of two examples
 _NEGLIGIBLE = 1e-3  # of the whole gradient; a smaller tensor may hold only rounding errors
 _MAX_PADDED = 16
@@ -48,18 +56,19 @@ def describe_batch_effect(passes: Passes, examples: Sequence[Any], seconds: floa
     for example in examples:
         groups.setdefault(describe_schema(collate([example])), []).append(example)
     pairs = [pair for group in groups.values() for pair in zip(group[::2], group[1::2], strict=False)]
-    if measure_unexplained(passes, _until(seconds, pairs)) > _MAX_UNEXPLAINED:
-        return COMPARES_EXAMPLES
+    if fault := _compare_pairs(passes, _until(seconds, pairs)):
+        return fault
     longest = max(groups.values(), key=lambda group: _count_values(collate(group[:1])))
     shorter = [example for group in groups.values() if group is not longest for example in group]
     shorter = shorter[:: len(shorter) // _MAX_PADDED + 1]
     return READS_PADDING if measure_shift(passes, _until(seconds, shorter), longest[0]) > _MAX_SHIFT else ""
 
 
-def measure_unexplained(passes: Passes, pairs: Iterator[Sequence[Any]]) -> float:
-    """Return the largest share of a tensor's gradient on pairs that is no weighted sum of the examples' own gradients.
+def _compare_pairs(passes: Passes, pairs: Iterator[Sequence[Any]]) -> str:
+    """Compare the gradient of each pair with those of two copies of either example.
 
-    Any weights from 0 to 1 are allowed, because a correct loss may be a sum, or a mean over tokens or known labels.
+    For a mean or a sum over examples, the first is the average of the others. A mean over tokens or known labels
+    has that property only for examples of which it reads the same outputs.
     """
 
     def differentiate(examples: Sequence[Any], seed: int = 0) -> Tensor | None:
@@ -68,15 +77,48 @@ def measure_unexplained(passes: Passes, pairs: Iterator[Sequence[Any]]) -> float
         return None if sketch is None else sketch.double().view(-1, SKETCH_SIZE)
 
     found: list[list[Any]] = []
+    is_mean = True
     for pair in pairs:
-        sketches: list[Any] = [*map(differentiate, (pair, pair[:1], pair[1:])), differentiate(pair, len(found) + 1)]
+        sketches: list[Any] = [*map(differentiate, (pair, pair[:1] * 2, pair[1:] * 2))]
+        sketches.append(differentiate(pair, len(found) + 1))
         if all(one is not None and one.shape == sketches[0].shape for one in sketches):
             found.append(sketches)
+            both, first, second, _ = sketches
+            if is_mean and (2 * both - first - second).norm() > _MAX_DEVIATION * (first.norm() + second.norm()):
+                is_mean = not _reads_same_outputs(passes, pair)
     if not found:
-        return 0.0
+        return ""
     both_PTK, first_PTK, second_PTK, again_PTK = map(torch.stack, zip(*found, strict=True))
     if (both_PTK - again_PTK).norm() > _NEGLIGIBLE * both_PTK.norm():
-        return 0.0
+        return ""
+    if _measure_unexplained(both_PTK, first_PTK, second_PTK) > _MAX_UNEXPLAINED:
+        return COMPARES_EXAMPLES
+    return "" if is_mean else NO_MEAN
+
+
+def _reads_same_outputs(passes: Passes, pair: Sequence[Any]) -> bool:
+    """Return whether the last layers give one vector per example, and the loss reads the same entries of both."""
+    edges: dict[Any, GradientEdge] = {}
+
+    def record(module: nn.Module, _args: Any, output: Any) -> None:
+        is_layer = next(module.parameters(recurse=False), None) is not None
+        if is_layer and isinstance(output, Tensor) and output.requires_grad and output.ndim > 1:
+            edges[output.grad_fn] = get_gradient_edge(output)
+
+    with _watch_modules(passes, record), torch.enable_grad(), suppress_rejection():
+        loss = _run_forward(passes, pair).sum()
+        nodes, seen = [loss.grad_fn], set()
+        while nodes:
+            if (node := nodes.pop()) is not None and node not in seen:
+                seen.add(node)
+                nodes += [] if node in edges else [one for one, _ in node.next_functions]
+        grads = torch.autograd.grad(loss, [edge for node, edge in edges.items() if node in seen])
+        return all(len(one) == 2 and one.squeeze().ndim <= 2 and torch.equal(*(one != 0)) for one in grads)
+    return False
+
+
+def _measure_unexplained(both_PTK: Tensor, first_PTK: Tensor, second_PTK: Tensor) -> float:
+    """Return the largest share of a tensor's gradient that is no sum of the examples' own, with weights from 0 to 1."""
 
     def project(target_PTK: Tensor, own_PTK: Tensor) -> Tensor:
         weights_PT = ((target_PTK * own_PTK).sum(-1) / own_PTK.square().sum(-1)).nan_to_num().clamp(0, 1)
@@ -109,24 +151,34 @@ def measure_shift(passes: Passes, examples: Iterator[Any], longest: Any) -> floa
 
 def _predict(passes: Passes, examples: Sequence[Any], seed: int = 0) -> list[Tensor]:
     """Return the output of the last module that the loss calls, in evaluation mode and without scalars."""
-    model, device, outputs = passes.runner.model, passes.data.device, list[Tensor]()
+    outputs = list[Tensor]()
 
     def record(_module: nn.Module, _args: Any, output: Any) -> None:
         tensors = [leaf for leaf in batch_leaves(output) if isinstance(leaf, Tensor) and leaf.is_floating_point()]
         outputs[:] = [one.detach() for one in tensors if one.ndim] or outputs
 
-    with ExitStack() as stack, module_mode(model, training=False), torch.no_grad(), Noiseless():
+    with _watch_modules(passes, record), module_mode(passes.runner.model, training=False), torch.no_grad():
+        with suppress_rejection():
+            _run_forward(passes, examples, seed)
+            return outputs
+    return []
+
+
+@contextmanager
+def _watch_modules(passes: Passes, hook: Callable[[nn.Module, Any, Any], None]) -> Iterator[None]:
+    """Give every module a forward hook, disable dropout, and restore the model afterwards."""
+    with ExitStack() as stack, Noiseless():
         stack.callback(passes.state.restore)
-        for module in model.modules():
+        for module in passes.runner.model.modules():
             with suppress(RuntimeError):  # TorchScript
-                stack.enter_context(module.register_forward_hook(record))
-        try:
-            seed_everything(seed, device)
-            batch = to_device(collate_copies(passes.data.collate, examples), device)
-            passes.runner.forward(passes.losses, batch, len(examples))
-        except Exception:  # noqa: BLE001  (a task's own code may raise anything)
-            return []
-    return outputs
+                stack.enter_context(module.register_forward_hook(hook))
+        yield
+
+
+def _run_forward(passes: Passes, examples: Sequence[Any], seed: int = 0) -> Tensor:
+    seed_everything(seed, passes.data.device)
+    batch = to_device(collate_copies(passes.data.collate, examples), passes.data.device)
+    return passes.runner.forward(passes.losses, batch, len(examples))
 
 
 def _measure_gap(small: Tensor, large: Tensor) -> float:

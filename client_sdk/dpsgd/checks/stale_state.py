@@ -38,6 +38,11 @@ def require_current_state(passes: Passes, load: Callable[[], Any]) -> None:
     try:
         _compute_loss(passes, load)
         written = list(_copy_written(passes))
+        fixed = {name for name, values in _list_tensors(passes).items() if not values.requires_grad}
+        if not runner.any(bool(written)) and runner.any(bool(fixed)):
+            _reset(passes)  # a moving average starts as a copy of the weights, and changes only after they do
+            _compute_loss(passes, load)
+            written = [name for name in passes.state.list_changes() if name in fixed]
         if not runner.any(bool(written)):
             return
         stale = _evaluate(passes, load, {})
@@ -54,19 +59,25 @@ def require_current_state(passes: Passes, load: Callable[[], Any]) -> None:
         raise CannotLearn(
             "the model's evaluation depends on state that its training passes write, and DP-SGD discards those writes",
             hint="compute that state in evaluation mode too; or use torch.nn.GroupNorm instead of your own running "
-            "statistics, and torch.nn.utils.parametrizations.spectral_norm instead of your own power iteration",
+            "statistics, and torch.nn.utils.parametrizations.spectral_norm instead of your own power iteration; "
+            "predict with the trained weights instead of their moving average",
         ) from ValueError(f"a training pass writes {', '.join(written[:5])}")
 
 
 def _find_limits(passes: Passes, load: Callable[[], Any], once: dict[str, Tensor]) -> dict[str, Tensor]:
     """Return the values that moving averages approach. ``once`` has the tensors after one pass.
 
-    A second pass starts from buffers that are larger by 1. The share of that offset which it removes is the momentum.
+    A second pass starts from values that are larger by 1. The share of that offset which it removes is the momentum.
     """
     _reset(passes)
     starts = {}
-    for name, values in passes.runner.model.named_buffers("model"):
-        if name in once and values.is_floating_point() and values.shape == once[name].shape:
+    for name, values in _list_tensors(passes).items():
+        if (
+            name in once
+            and values.is_floating_point()
+            and values.shape == once[name].shape
+            and not values.requires_grad
+        ):
             starts[name] = local_values(values).clone()
             local_values(values).add_(1)
     _compute_loss(passes, load)

@@ -54,6 +54,8 @@ class _EmptyMeans(TorchFunctionMode):
         name = getattr(func, "__name__", "")
         if not args or "out" in kwargs or (name not in _LINEAR and "reduction" not in kwargs):
             return func(*args, **kwargs)
+        if "ignore_index" in kwargs and args[0].dim() == 1 == args[1].dim() and not args[1].is_floating_point():
+            raise ValueError("the logits have no batch dimension")  # PyTorch would raise in the backward pass
         operands = args
         if name == "div_" and _is_term(args[0]):
             operands = (args[0].clone(), *args[1:])

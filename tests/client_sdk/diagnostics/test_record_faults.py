@@ -110,7 +110,8 @@ def test_a_simulation_refuses_a_site_with_over_five_percent_of_unreadable_exampl
 
 
 def test_a_fault_in_the_step_of_a_study_is_found(monkeypatch):
-    monkeypatch.setattr("foedus.client_sdk.dpsgd.passes.training.forward_apart", None)
+    monkeypatch.setattr("foedus.client_sdk.dpsgd.passes.training.ClassWeights", None)
+    monkeypatch.setattr("foedus.client_sdk.dpsgd.passes.training.TrainingPasses._compute_losses", None)
     assert "would count 100% of the 300 training examples" in find_fault(make_task())
 
 
@@ -159,10 +160,27 @@ COMPARING = {
         lambda logits, *_: entropy(logits @ logits.T, torch.arange(len(logits))) + 0.001 * logits.square().mean()
     ),
 }
+NO_MEANS = {
+    "root mean square": on_outputs(lambda _l, risks, _y, t, _e: (risks - t).square().mean().sqrt()),
+    "weighted mean": on_outputs(
+        lambda logits, _r, y, _t, e: masked_mean(entropy(logits, y, reduction="none"), 1 + 3 * e)
+    ),
+    "weighted mean of one head": on_outputs(
+        lambda logits, risks, y, t, e: masked_mean((risks - t).square(), 1 + 9 * e) + entropy(logits, y)
+    ),
+    "mean per class": on_outputs(lambda logits, _r, y, *_: sum(entropy(logits[y == c], y[y == c]) for c in y.unique())),
+}
 SEPARATE = {
     "sum": on_outputs(lambda logits, _r, y, *_: entropy(logits, y, reduction="sum")),
     "class weights": on_outputs(lambda logits, _r, y, *_: entropy(logits, y, torch.tensor([1.0, 19.0]))),
-    "root mean square": on_outputs(lambda _l, risks, _y, t, _e: (risks - t).square().mean().sqrt()),
+    "sample weights": on_outputs(lambda logits, _r, y, t, _e: (entropy(logits, y, reduction="none") * t).mean()),
+    "nearly equal weights": on_outputs(
+        lambda logits, _r, y, _t, e: masked_mean(entropy(logits, y, reduction="none"), 1 + 0.1 * e)
+    ),
+    "ignored class": on_outputs(lambda logits, _r, y, _t, e: entropy(logits, y.where(e == 0, -100))),
+    "known entries": on_outputs(
+        lambda logits, _r, y, t, e: masked_mean((logits - t[:, None]).square(), torch.stack([y, 1 - e], 1))
+    ),
     "known labels": on_outputs(
         lambda logits, risks, y, t, e: masked_mean((risks - t).square(), e) + entropy(logits, y)
     ),
@@ -177,6 +195,23 @@ SEPARATE = {
 def test_only_a_loss_that_compares_examples_is_a_fault(name):
     fault = find_fault(make_task(model=TwoHeads, loss=(COMPARING | SEPARATE)[name], public_class_weights=True))
     assert "compares the examples" in fault if name in COMPARING else not fault
+
+
+@pytest.mark.parametrize("name", NO_MEANS)
+def test_a_loss_that_is_no_mean_over_examples_is_a_fault(name):
+    assert "no mean over the examples" in find_fault(make_task(model=TwoHeads, loss=NO_MEANS[name]))
+
+
+@pytest.mark.parametrize("shape", [(-1, 9), (-1, 12, 9)])
+def test_a_mean_over_tokens_is_no_fault(shape):
+    tokens = torch.randint(9, (80, 12), generator=torch.Generator().manual_seed(0))
+    labels = tokens.roll(1, 1).masked_fill(torch.arange(12) > torch.arange(80)[:, None] % 7 * 2, -100)
+
+    def loss(model, batch):
+        return entropy(model[1](model[0](batch[0]).view(*shape[:-1], 4)).view(-1, 9), batch[1].flatten())
+
+    fields = {"model": lambda: nn.Sequential(nn.Embedding(9, 4), nn.Linear(4, 9)), "loss": loss}
+    assert not find_fault(make_task(train_data=lambda: TensorDataset(tokens, labels), **fields))
 
 
 def test_a_dice_loss_over_the_whole_batch_is_no_fault():

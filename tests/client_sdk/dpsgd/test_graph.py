@@ -138,6 +138,7 @@ MAPPED = {
     "weight penalty": (lambda m, x, y: plain(m, x, y) + sum(p.flatten().square().sum() for p in m.parameters()), 1),
     "tied weight": (with_hidden(lambda m, h: h @ m.first.weight.T), 1),
     "new tensor": (with_hidden(fill_new_tensor), 1),
+    "squeezed-logits": (lambda m, x, y: F.cross_entropy(m(x).squeeze(), y), 2),
     "squeeze": (lambda m, x, y: F.binary_cross_entropy_with_logits(m(x)[:, :1].squeeze(), y / 2), 2),
     "checkpoint": (lambda m, x, y: checkpoint(plain, m, x, y, use_reentrant=False), 1),
     "reversed gradient": (with_hidden(lambda _, h: Reversal.apply(h)), 1),

@@ -1,5 +1,6 @@
 """State that derives from the weights follows them under DP-SGD, or the task is refused."""
 
+import copy
 from dataclasses import replace
 from functools import partial
 
@@ -158,6 +159,26 @@ def test_a_buffer_that_evaluation_would_find_stale_is_refused():
 @pytest.mark.parametrize("wrap", [with_own_norm, Counting, Remembering])
 def test_writes_that_evaluation_does_not_need_are_accepted(wrap):
     assert make_task(wrap).private_terms(PRIVATE).steps == 4
+
+
+class Averaged(nn.Module):
+    """Keeps a moving average of its weights, and predicts with it unless it only ``monitors``."""
+
+    def __init__(self, layer, monitors=False):
+        super().__init__()
+        self.layer, self.average, self.monitors = layer, copy.deepcopy(layer).requires_grad_(False), monitors
+
+    def forward(self, x):
+        if self.training:
+            for slow, fast in zip(self.average.parameters(), self.layer.parameters(), strict=True):
+                slow.data.lerp_(fast.data, 0.01)
+        return (self.layer if self.training or self.monitors else self.average)(x)
+
+
+def test_a_moving_average_of_the_weights_is_refused_if_evaluation_reads_it():
+    with pytest.raises(CannotLearn, match="evaluation depends on state"):
+        make_task(Averaged).private_terms(PRIVATE)
+    assert make_task(partial(Averaged, monitors=True)).private_terms(PRIVATE).steps == 4
 
 
 class Penalised(nn.Sequential):

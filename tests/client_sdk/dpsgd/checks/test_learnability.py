@@ -177,6 +177,7 @@ ORDINARY = {
     "bare-squeeze": make(
         lambda m, b: functional.binary_cross_entropy(m(b[0])[:, :1].sigmoid().squeeze(), b[1]), X, FLAGS
     ),
+    "squeezed-logits": make(lambda m, b: functional.cross_entropy(m(b[0]).squeeze(), b[1]), X, LABELS),
     "masked-term": make(with_severity(lambda e, f: (e * f).sum() / f.sum()), X, LABELS, FLAGS),
     "log-time": make(with_severity(lambda e, time: (e * time.log()).mean()), X, LABELS, REAL),
     "relative-error": make(with_severity(lambda e, y: e.sum() / y.sum()), X, LABELS, REAL),
