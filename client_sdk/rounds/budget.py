@@ -39,8 +39,9 @@ from ..policy.ledger.balance import (
     forecast_use,
     group_private_runs,
     list_events,
+    require_budget,
 )
-from ..policy.ledger.entries import Purpose, Use
+from ..policy.ledger.entries import Purpose, Use, find_origin
 from ..policy.ledger.forecast import choose_metrics_epsilon
 from ..policy.ledger.ledger import Ledger
 from ..policy.ledger.new_budgets import require_unshared
@@ -190,15 +191,36 @@ class PrivacyBudgets:
         Raises:
             BudgetExhausted: another budget has paid for some of the records; see ``require_unshared``.
             ConfigError: the use is a private evaluation per person, which invalid IDs would fail after its charge.
-            TaskFailed: the sets were compared before, but cannot be read now.
+            TaskFailed: the sets were compared before, but cannot be read now, or have changed too much for the budget.
         """
         if self.policy.limits_of(use.dataset).split != "check":
             self.check_records(use, task, control, training, pays=pays)
             return use
         split, records = self._fingerprint(use, task, control, training)
         use = replace(use, split=split)
+        if pays:
+            self._require_room_to_finish(use, task)
         self._require_one_budget(use, get_name(task), records, pays=pays)
         return use
+
+    def _require_room_to_finish(self, use: Use, task: SiteTask) -> None:
+        """Refuse a use under another split than the reserved one, unless the rest of the run's training still fits."""
+        held, entries = self.ledger.find_reservation(use.federation, use.run), self.ledger.chain.entries()
+        rest = (
+            next((one for one in held.list_outstanding(entries) if one.purpose == "training"), None) if held else None
+        )
+        if rest is None or find_origin(rest) == find_origin(use):
+            return
+        uses = [*entries.list_run_uses([use.run], use.dataset), use]
+        split = next((one.split for one in reversed(uses) if one.purpose == "training"), rest.split)
+        earlier = [*entries.list_totals(use.dataset), *([] if use.purpose == "training" else [use])]
+        try:
+            require_budget(earlier, replace(rest, split=split), self.policy.limits_of(use.dataset))
+        except BudgetExhausted:
+            cause = "the site's split has changed, and its budget would no longer cover the rest of the training"
+            if use.purpose != "training":
+                raise BudgetExhausted(cause) from None
+            raise report_fault(task, cause, "restore the records with which the run began, or stop the run") from None
 
     def check_records(
         self, use: Use, task: SiteTask, control: Control, training: LocalTraining, *, pays: bool = True
@@ -235,7 +257,7 @@ class PrivacyBudgets:
             if sample and known is not None and known[0] == sample:
                 _, split, records = known
             else:
-                split, records = self._read_split(use, task, control, training)
+                split, records = self._read_split(use, task, control, training, repr(key))
         except (Interrupted, StoreError):
             raise
         except Exception as error:
@@ -261,14 +283,14 @@ class PrivacyBudgets:
         return split, records
 
     def _read_split(
-        self, use: Use, task: SiteTask, control: Control, training: LocalTraining
+        self, use: Use, task: SiteTask, control: Control, training: LocalTraining, run: str
     ) -> tuple[str, Records | None]:
         folder, entries = self.ledger.chain.path.parent, self.ledger.chain.entries()
         if entries:
             self.ledger.keep_members()
         charged = tuple(sorted(entries.list_splits(use.dataset)))
         with self.home.open_scratch_file() as output:
-            split = call_task(task, FingerprintSplit(training, folder, use.dataset, charged, output), control)
+            split = call_task(task, FingerprintSplit(training, folder, use.dataset, charged, output, run), control)
             return split, read_records(output)
 
     def _has_compared(self, use: Use, task: SiteTask, *, in_this_run: bool) -> bool:

@@ -34,6 +34,7 @@ class FingerprintSplit(Call[str]):
     dataset: str = ""
     charged: tuple[str, ...] = ()
     output: Path | None = None
+    run: str = ""
 
     def perform(self, task: Task, control: Control) -> str:
         if not isinstance(task, SplitTask):
@@ -50,4 +51,4 @@ class FingerprintSplit(Call[str]):
             has_twins = rule == "patients" and not split.names_people
             records = hash_records(self.ledger, keys, names_people=split.names_people, has_twins=has_twins)
             write_records(self.output, records)
-        return name_split(self.ledger, self.dataset, split, self.charged) if self.dataset else str(split)
+        return name_split(self.ledger, self.dataset, split, self.charged, self.run) if self.dataset else str(split)

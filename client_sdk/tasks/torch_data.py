@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections import deque
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
@@ -15,8 +16,9 @@ from torch.utils.data import Subset
 
 from ...core.class_names import get_run_labels
 from ..data.cache import discard_result
+from ..data.held_out.keys import SplitDigest
 from ..data.held_out.overlap import digest_set, sets_overlap
-from ..data.held_out.records import hash_record
+from ..data.held_out.records import hash_record, resolve_subsets
 from ..data.held_out.seed import SPLIT_SEED, draw_training_set, seed_data, split_seed
 from ..data.people.columns import Person, find_people, hide_person, remove_person
 from ..data.people.contents import hash_examples, reading_alike
@@ -51,6 +53,9 @@ if TYPE_CHECKING:
     from .torch_task import TorchTask
 
 SAMPLE_SIZE = 64
+_RANDOM = "random:"  # starts the digest of a sample that differs between reads
+
+_repeatable: deque[str] = deque(maxlen=16)  # the digests of samples that were the same in two reads
 
 
 @dataclass(frozen=True, slots=True)
@@ -179,7 +184,12 @@ class TaskData:
             examples = distinct_examples(self.task.test_batches(() if held_out is None else held_out, cpu))
             if self.task.person is not None:
                 return fingerprint_people(training.examples, examples, self.task.person, check)
-            return fingerprint_records(training.examples, examples, check, choose_row_rule(self.task.equal_rows))
+            split = fingerprint_records(training.examples, examples, check, choose_row_rule(self.task.equal_rows))
+            if isinstance(split, SplitDigest):
+                samples = hash_stable_sample(training.examples), hash_stable_sample(examples)
+                split.has_random_training = samples[0].startswith(_RANDOM)
+                split.random_sample = "/".join(samples) if samples[1].startswith(_RANDOM) else ""
+            return split
 
     def fingerprint_sample(self) -> str:
         cpu, digests = torch.device("cpu"), []
@@ -189,7 +199,7 @@ class TaskData:
                 if batches.is_stream:  # it has no cheap sample; the caller must compare every example
                     return ""
                 digests += [
-                    hash_sample(batches.examples, self.task.person),
+                    hash_stable_sample(batches.examples, self.task.person),
                     str(batches.order and length_of(batches.order.source)),
                 ]
         return "/".join(digests)
@@ -207,10 +217,38 @@ def fingerprint_people(training: Examples, held_out: Examples, person: Person, c
 
 def hash_sample(examples: Examples, person: Person | None = None) -> str:
     """Return the SHA-256 of a set's size and of evenly spaced examples, including the first and the last."""
+    return _read_sample(examples, person)[0]
+
+
+def hash_stable_sample(examples: Examples, person: Person | None = None) -> str:
+    """Like ``hash_sample``, but also stable under augmentation from a generator that foedus does not seed.
+
+    If two reads differ, it covers the set's indices, and the scalar fields that are the same in both, such as labels.
+    """
+    digest, fields = _read_sample(examples, person)
+    if digest in _repeatable:
+        return digest
+    second_digest, second_fields = _read_sample(examples, person)
+    if digest == second_digest:
+        _repeatable.append(digest)
+        return digest
+    stable = [one for one, other in zip(fields, second_fields, strict=False) if one == other]
+    return _RANDOM + hash_record([np.array(resolve_subsets(examples)[1]), *stable]).hex()
+
+
+def _read_sample(examples: Examples, person: Person | None) -> tuple[str, list[tuple[str, ...]]]:
+    """Return the result of ``hash_sample``, and each scalar field of those examples as text."""
     indices = np.linspace(0, len(examples) - 1, min(SAMPLE_SIZE, len(examples))).astype(int).tolist()
     with reading_alike(examples) as read:
-        sample = [remove_person(read(index), person) for index in indices]
-    return hash_record([str(len(examples)), *sample]).hex()
+        sample = list(map(read, indices))
+    rows = (list(one.values()) if isinstance(one, Mapping) else one for one in sample)
+    scalars = (
+        [str(field) for field in row if np.isscalar(field) or getattr(field, "ndim", None) == 0]
+        for row in rows
+        if isinstance(row, tuple | list)
+    )
+    digest = hash_record([str(len(examples)), *(remove_person(one, person) for one in sample)])
+    return digest.hex(), list(zip(*scalars, strict=False))
 
 
 def list_records(batches: Batches) -> Examples | None:

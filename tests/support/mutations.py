@@ -1032,6 +1032,9 @@ MUTATIONS = {
     "reservation-ignored": Mutation(
         "Ledger._require_unreserved", "test_a_reservation_keeps_other_studies_from_starving_a_run"
     ),
+    "changed-split-starves-its-run": Mutation(
+        "PrivacyBudgets._require_room_to_finish", "test_a_changed_split_cannot_use_up_the_training_of_a_reserved_run"
+    ),
     "charge-stays-open": Mutation("Ledger.close_charge", "test_a_training_that_has_ended_is_charged_again"),
     "failed-training-is-free": Mutation(
         "JobExecutor._close_charge", "test_dp_sgd_retries_that_are_charged_pause_the_run"
@@ -1261,6 +1264,12 @@ MUTATIONS = {
         "test_a_record_that_may_have_changed_sets_loses_its_protection",
         "min(num_joined, num_left)",
         "0",
+    ),
+    "augmentation-hides-a-new-split": Mutation(
+        "members.name_split", "test_augmentation_does_not_hide_records_that_change_sets", "MAX_REPLACED_SHARE", "1.0"
+    ),
+    "random-held-out-split-outlasts-its-run": Mutation(
+        "members.name_split", "test_only_one_run_relies_on_held_out_records_that_cannot_be_recognised", "{run}", ""
     ),
     "stale-members-trusted": Mutation(
         "Members.knows", "test_lost_members_are_not_taken_for_none", "_count_additions(self.origin, charged)", "0"

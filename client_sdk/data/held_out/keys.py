@@ -16,14 +16,16 @@ class SplitDigest(str):
     Attributes:
         records: One key for each record of both sets, the same for equal rows. None stands for the two sets' keys.
         names_people: Whether the keys are those of people's IDs.
+        has_random_training: Whether augmentation gives the training records other keys in every read.
+        random_sample: If it does so for the held-out records, a digest of what stays the same in both sets.
     """
-
-    __slots__ = ("held_out", "names_people", "records", "training")
 
     training: Keys
     held_out: Keys
     records: Keys | None
     names_people: bool
+    has_random_training: bool = False
+    random_sample: str = ""
 
     @classmethod
     def of(

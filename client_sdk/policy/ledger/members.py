@@ -43,14 +43,21 @@ class Members:
         """The split's name in the ledger."""
         return f"{self.origin}+{self.num_additions}"
 
-    def extend(self, training: Keys, held_out: Keys) -> Members | None:
-        """Return the members with the current ones, or None if a record may have changed sets."""
+    def extend(self, training: Keys, held_out: Keys, held_out_tolerance: float) -> Members | None:
+        """Return the members with the current ones, or None if a record may have changed sets.
+
+        A record that changes sets joins or leaves the held-out set. So any number of keys may be replaced if at most
+        the share ``held_out_tolerance`` of that set has joined or left.
+        """
         if _count_common(self.training, held_out) or _count_common(self.held_out, training):
             return None
         num_current = len(training) + len(held_out)
-        num_known = _count_common(self.training, training) + _count_common(self.held_out, held_out)
+        num_kept = _count_common(self.held_out, held_out)
+        num_known = _count_common(self.training, training) + num_kept
         num_joined, num_left = num_current - num_known, len(self.training) + len(self.held_out) - num_known
-        if min(num_joined, num_left) > MAX_REPLACED_SHARE * min(num_current, num_known + num_left):
+        is_replaced = min(num_joined, num_left) > MAX_REPLACED_SHARE * min(num_current, num_known + num_left)
+        keeps_held_out = num_kept >= (1 - held_out_tolerance) * max(1, len(held_out), len(self.held_out))
+        if is_replaced and not keeps_held_out:
             return None
         if not num_joined:
             return self
@@ -62,17 +69,21 @@ class Members:
         return _count_additions(self.origin, charged) <= self.num_additions
 
 
-def name_split(ledger_folder: Path, dataset: str, split: SplitDigest, charged: Collection[str]) -> str:
+def name_split(ledger_folder: Path, dataset: str, split: SplitDigest, charged: Collection[str], run: str = "") -> str:
     """Record the current members of a dataset's sets, and return the name of the split that they belong to.
 
     Args:
         charged: The names of the dataset's splits in the ledger.
+        run: Identifies the run, its code and its parameters. Held-out records with random augmentation cannot be
+            recognised, so their split lasts only while this and ``split.random_sample`` stay the same.
 
     Raises:
         Corrupt, StoreError: The members cannot be recorded.
     """
     key = open_record_key(ledger_folder).hash_key  # first, as a new key's split mode depends on whether members exist
     training, held_out = np.unique(hash_keys(key, split.training)), np.unique(hash_keys(key, split.held_out))
+    digest = hashlib.sha256(f"{run}/{split.random_sample}".encode()).hexdigest() if split.random_sample else split
+    tolerance = MAX_REPLACED_SHARE if split.has_random_training else 0.0
     private_folder(ledger_folder / "members")
     folder = private_folder(locate_members(ledger_folder, dataset))
     with storage_errors(f"updating {folder}"), _lock(folder):
@@ -81,14 +92,16 @@ def name_split(ledger_folder: Path, dataset: str, split: SplitDigest, charged: C
             known = _read(path)
             if known is None or not known.knows(charged):
                 continue
-            members = known.extend(training, held_out)
+            members = known.extend(
+                training, held_out, 1.0 if split.random_sample and known.origin == digest else tolerance
+            )
             if members is None:
                 continue
             if members is not known:
                 _write(path, members)
             mark_newest(path, paths)
             return members.name
-        members = Members(_choose_origin(split, paths, charged), 1, training, held_out)
+        members = Members(_choose_origin(digest, paths, charged), 1, training, held_out)
         _write(folder / f"{members.origin}.npz", members)
         mark_newest(folder / f"{members.origin}.npz", paths)
         for path in paths[: max(0, len(paths) + 1 - MAX_KEPT)]:

@@ -3,12 +3,16 @@
 import asyncio
 import json
 import math
+import os
+import random
 import time
 from contextlib import closing, nullcontext
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from unittest.mock import Mock
 
+import numpy as np
 import pytest
 import torch
 from class_folders import NAMES, ImageFolder, build_task
@@ -23,7 +27,7 @@ from foedus.client_sdk.dpsgd.batching import physical_batch
 from foedus.client_sdk.dpsgd.passes import planning
 from foedus.client_sdk.policy.consent import declare_equal_rows
 from foedus.client_sdk.policy.ledger.balance import compute_spent
-from foedus.client_sdk.policy.ledger.entries import Use
+from foedus.client_sdk.policy.ledger.entries import Use, find_origin
 from foedus.client_sdk.policy.ledger.index import index_entries
 from foedus.client_sdk.policy.ledger.ledger import Ledger
 from foedus.client_sdk.policy.ledger.paid_records import list_paid
@@ -40,7 +44,7 @@ from foedus.client_sdk.studies.overview import list_studies
 from foedus.client_sdk.studies.review_notes import remove_notes
 from foedus.client_sdk.studies.surveys import SurveyStore, read_site_rules
 from foedus.client_sdk.task import TrainingJob
-from foedus.client_sdk.tasks import torch_layers, torch_timing
+from foedus.client_sdk.tasks import torch_data, torch_layers, torch_timing
 from foedus.client_sdk.tasks.observed_predictions import find_pooled_metrics
 from foedus.client_sdk.tasks.torch_evaluation import Evaluator
 from foedus.client_sdk.tasks.torch_rehearsal import rehearse_evaluation
@@ -49,7 +53,7 @@ from foedus.client_sdk.trainer.call import NO_CONTROL
 from foedus.client_sdk.training.loading import CPU
 from foedus.core.clock import SystemClock
 from foedus.core.parameters import current_parameters
-from foedus.errors import BudgetExhausted, CannotLearn, ConfigError, Corrupt, SiteVeto
+from foedus.errors import BudgetExhausted, CannotLearn, ConfigError, Corrupt, SiteVeto, TaskFailed
 from foedus.planning.assignments import plan_assignment
 from foedus.planning.resolver import resolve
 from foedus.privacy.accounting.accountant import epsilon
@@ -268,6 +272,137 @@ def test_a_reservation_keeps_other_studies_from_starving_a_run(site):
             site.charge(purpose, Gaussian(noise_multiplier=1.0))
     site.train(plan, [2, 3, 4])
     assert list_charges(site.home)[-1].epsilon == pytest.approx(7, abs=0.02)
+
+
+def use_monai():
+    transform = pytest.importorskip("monai.transforms").RandGaussianNoise(prob=1.0)
+    return lambda: float(transform(torch.zeros(1)))
+
+
+def draw_rarely():
+    """Like a transform of albumentations, which has its own generators and a probability."""
+    chance, generator = random.Random(0), np.random.default_rng(0)
+    return lambda: generator.random() if chance.random() < 0.3 else 0.0
+
+
+GENERATORS = {
+    "global": lambda: np.random.random,
+    "numpy": lambda: np.random.default_rng(0).random,
+    "python": lambda: random.Random(0).random,
+    "torch": lambda: partial(torch.rand, (), generator=torch.Generator()),
+    "entropy": lambda: lambda: int.from_bytes(os.urandom(2)) / 65536,
+    "rarely": draw_rarely,
+    "monai": use_monai,
+}
+RECORDS = [row[:2] for row in make_rows(0, 300)]
+
+
+class Jittered:
+    def __init__(self, indices, draw):
+        self.indices, self.draw = indices, draw
+
+    def __len__(self):
+        return len(self.indices)
+
+    def __getitem__(self, index):
+        x, label = RECORDS[self.indices[index]]
+        return x + 0.01 * self.draw(), label
+
+
+def install_jittered(site, training, held_out, draw, *, both=False):
+    """Install a task whose sets follow the two lists of indices."""
+    sets = {
+        "train_data": lambda: Jittered(training, draw),
+        "test_data": lambda: Jittered(held_out, draw if both else float),
+    }
+    site.configure(make_task(person=None, **sets))
+
+
+def charge_reserved(site, plan, rounds, run="r1"):
+    """Charge what the review has planned for these rounds, each time with the split of the current data."""
+    for number in rounds:
+        for one in site.budgets.ledger.find_reservation("f", run).planned:
+            if number in one.list_rounds():
+                use = replace(one.use, round=number, split="")
+                site.budgets.charge(site.budgets.attach_split(use, site.task, NO_CONTROL, plan.training))
+
+
+def list_origins(site):
+    return {find_origin(one.use) for one in list_charges(site.home)}
+
+
+@pytest.mark.parametrize("both", [False, True])
+@pytest.mark.parametrize("kind", GENERATORS)
+def test_augmentation_costs_the_same_with_any_generator(site, kind, both, monkeypatch):
+    install_jittered(site, range(200), range(200, 260), GENERATORS[kind](), both=both)
+    plan, passes = make_plan(8.0), Mock(wraps=torch_data.fingerprint_records)
+    assert not site.review(plan).objections
+    monkeypatch.setattr(torch_data, "fingerprint_records", passes)
+    charge_reserved(site, plan, [1, 2])
+    site.budgets._splits.clear()  # as after a restart
+    charge_reserved(site, plan, [3, 4])
+    uses = [one.use for one in list_charges(site.home)]
+    assert (len(uses), len(list_origins(site)), passes.call_count) == (8, 1, 1)
+    mu = math.hypot(*(1 / use.events[0].noise_multiplier for use in uses if use.purpose == "training"))
+    assert gaussian_epsilon(mu) == pytest.approx(8, abs=0.05)
+    assert compute_spent(uses, DatasetSettings()) == pytest.approx(8, abs=0.05)
+
+
+def test_a_data_function_may_augment_with_its_own_generator(site):
+    jittered = Jittered(range(200), GENERATORS["entropy"]())
+    site.configure(make_task(person=None, train_data=lambda: list(jittered), test_data=lambda: RECORDS[200:260]))
+    plan = make_plan(8.0)
+    assert not site.review(plan).objections
+    charge_reserved(site, plan, [1, 2, 3, 4])
+    assert len(list_origins(site)) == 1
+
+
+@pytest.mark.parametrize(
+    ("training", "held_out", "both", "num_splits"),
+    [
+        (range(210), range(300, 363), False, 1),  # a few new patients
+        (range(200), range(300, 360), False, 1),
+        (range(160, 360), range(60), False, 2),
+        (range(30, 200), [*range(30), *range(300, 360)], False, 2),
+        ([*range(200), *range(300, 330)], range(330, 360), False, 2),
+        (range(160, 360), range(60), True, 2),
+    ],
+)
+def test_augmentation_does_not_hide_records_that_change_sets(site, training, held_out, both, num_splits):
+    draw, plan = GENERATORS["entropy"](), make_plan(2.0)
+    install_jittered(site, range(200), range(300, 360), draw, both=both)
+    assert site.review(plan).accepts
+    charge_reserved(site, plan, [1])
+    install_jittered(site, training, held_out, draw, both=both)
+    charge_reserved(site, plan, [2])
+    assert len(list_origins(site)) == num_splits
+
+
+@pytest.mark.parametrize(("both", "num_splits"), [(False, 1), (True, 2)])
+def test_only_one_run_relies_on_held_out_records_that_cannot_be_recognised(site, both, num_splits):
+    install_jittered(site, range(200), range(200, 260), GENERATORS["entropy"](), both=both)
+    for run in ("r1", "r2"):
+        plan = make_plan(2.0)
+        assert site.review(plan, run).accepts
+        charge_reserved(site, plan, [1], run)
+    assert len(list_origins(site)) == num_splits
+
+
+def test_a_changed_split_cannot_use_up_the_training_of_a_reserved_run(site):
+    install_jittered(site, range(200), range(200, 260), float)
+    plan = make_plan(8.0, rounds=31, evaluation={"every": 11, "first": True})
+    assert not site.review(plan).objections
+    charge_reserved(site, plan, [1])
+    install_jittered(site, range(60, 260), range(60), float)
+    with pytest.raises(TaskFailed, match="split has changed"):
+        charge_reserved(site, plan, [2])
+    evaluation = list_charges(site.home)[-1].use
+    with pytest.raises(BudgetExhausted, match="split has changed"):
+        site.budgets.attach_split(evaluation, site.task, NO_CONTROL, plan.training)
+    assert len(list_charges(site.home)) == 2
+    install_jittered(site, range(200), range(200, 260), float)
+    charge_reserved(site, plan, range(2, 32))
+    assert list_charges(site.home)[-1].epsilon == pytest.approx(8, abs=0.05)
 
 
 def test_a_reserved_budget_is_told_from_a_spent_one(site):
