@@ -6,7 +6,6 @@ from ..plan import Plan
 from .messages import Assignment, Hello
 
 COLLUDING_ALL_BUT = "colluding-all-but:"  # followed by that key's value in the site's policy
-TABLES_REPLACED = "tables-replaced:"  # followed by the Unix time in milliseconds, by the site's clock
 HOMOMORPHIC = "homomorphic"  # the feature of a site that has TenSEAL
 
 
@@ -32,18 +31,8 @@ def mixes_by_agreement(plan: Plan) -> bool:
 
 def find_colluding_all_but(hello: Hello) -> int | None:
     """Return the ``secure.colluding_all_but`` that a site has announced, if any."""
-    return _find_number(hello, COLLUDING_ALL_BUT, 9)
-
-
-def find_tables_replaced(hello: Hello, received_unix_seconds: float) -> float:
-    """Return when a site last replaced or removed a table, by the clock that received its Hello, or 0 if never."""
-    milliseconds = _find_number(hello, TABLES_REPLACED, 14)
-    return received_unix_seconds - max(0.0, hello.unix_seconds - milliseconds / 1000) if milliseconds else 0.0
-
-
-def _find_number(hello: Hello, prefix: str, max_digits: int) -> int | None:
-    values = (one.removeprefix(prefix) for one in hello.features if one.startswith(prefix))
-    return min((int(value) for value in values if value.isdecimal() and len(value) <= max_digits), default=None)
+    values = (one.removeprefix(COLLUDING_ALL_BUT) for one in hello.features if one.startswith(COLLUDING_ALL_BUT))
+    return min((int(value) for value in values if value.isdecimal() and len(value) <= 9), default=None)
 
 
 def describe_missing_features(settings: Plan | Assignment, hello: Hello) -> str:

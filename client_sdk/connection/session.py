@@ -71,7 +71,6 @@ from ...protos.v1 import session_pb2, session_pb2_grpc
 from ...protos.versions import require_compatible
 from ...protos.wire import server_message_from_pb, site_message_to_pb
 from ..config import AttestationEntry, PeerSettings, RecordsEntry
-from ..policy.tables.registered import read_replacement
 from ..protection.committee.identity import CandidateIdentity
 from ..protection.committee.member import CommitteeMember
 from ..protection.session.client import SecAggClient
@@ -117,7 +116,6 @@ class _Announcement:
     needs_approval: bool = False
     colluding_all_but: int | None = None
     gossips: bool = False
-    tables_replaced: int = 0
 
 
 @dataclass(slots=True)
@@ -360,7 +358,7 @@ class ServerConnection:
         offered = {} if self.is_split_worker else self.tasks  # so that no run samples the worker as a site
         offers = tuple(TaskOffer(name, task.code_sha256) for name, task in offered.items())
         self._announced = self._read_announcement()
-        features = list_features(self._announced.colluding_all_but, self._announced.tables_replaced)
+        features = list_features(self._announced.colluding_all_but)
         if self.is_split_worker:
             features |= {SPLIT_WORKER}
         elif self._announced.needs_approval:
@@ -421,8 +419,7 @@ class ServerConnection:
             gossips = policy.may_gossip and self.home.pinned_roster_key() is not None
         except ConfigError:
             return self._announced
-        all_but, replaced = policy.secure.colluding_all_but, read_replacement(self.home)
-        return _Announcement(bool(policy.data.tables), policy.approve_studies, all_but, gossips, replaced)
+        return _Announcement(bool(policy.data.tables), policy.approve_studies, policy.secure.colluding_all_but, gossips)
 
     async def _wait_for_new_policy(self) -> None:
         """Return once a part of the policy that the Hello announced has changed."""

@@ -31,7 +31,7 @@ from .datasets import TABLES_DATASET, pop_stored_keys
 from .ledger.settings import NO_LIMIT, SITE_DATASET, DatasetSettings
 from .profiles import apply_profile, find_profile
 from .schema import DECLARES_SPLIT
-from .tables.registered import TableEntry, record_replacement
+from .tables.registered import TableEntry
 
 NO_CODE = "0" * 64  # pins the tabular task of a site that declares a dataset for its tables, but allows no training
 _LOOSEN = "add --loosen if that is intended"
@@ -100,8 +100,6 @@ def register_table(
 
     MountRecord(home.path, entry.path).add(home.path / entry.path)
     policy = _edit_policy(home, edit)
-    if replaced:
-        record_replacement(home)
     return policy, replaced
 
 
@@ -246,7 +244,6 @@ def unregister_table(home: SiteHome, name: str) -> Policy:
     def edit(document: Document, policy: Policy) -> None:
         get_entry(policy, name)
         del document["data"]["tables"][name]
-        record_replacement(home)
 
     return _edit_policy(home, edit)
 

@@ -86,11 +86,6 @@ class SiteHome:
         return self.path / "definitions.json"
 
     @property
-    def tables_replaced(self) -> Path:
-        """The Unix time in milliseconds at which a registered table was last replaced or removed."""
-        return self.path / "tables-replaced"
-
-    @property
     def certificate(self) -> Path:
         """The certificate, renewed in place."""
         return self.path / "certificate.pem"

@@ -249,13 +249,13 @@ class SecAggStore:
         return found is not None and tuple(found) == row
 
     def find_records(self, run: str) -> str:
-        """Return the digest of the records from which an analysis query is answered, or "" before its first step."""
+        """Return the digest of the records from which a query is answered, or "" if none was claimed."""
         with self._locked():
             row = self._db.execute("SELECT records_sha256 FROM analysed WHERE run = ?", (run,)).fetchone()
         return row[0] if row else ""
 
     def claim_records(self, run: str, sha256: str) -> bool:
-        """Permanently bind an analysis query to a version of the records. Return False if it has another."""
+        """Permanently bind a query to a version of the records. Return False if it has another."""
         with self._locked(), transaction(self._db):
             self._db.execute("INSERT OR IGNORE INTO analysed VALUES (?, ?, 0)", (run, sha256))
         return self.find_records(run) == sha256

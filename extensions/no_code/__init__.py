@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from .site.learner import TabularLearner
     from .site.rows import prepare_rows, read_keys
     from .site.scoring import predict
-    from .site.statistics import complete_counters, find_target
+    from .site.statistics import complete_counters, find_target, mark_change
     from .site.task import TabularTask
     from .statistics import build_event
     from .submission import submit_tabular

@@ -2,7 +2,7 @@
 
 These follow from headers and registered settings, so the answer depends on no record. The query is a profile with so
 much noise that it costs almost nothing. A site marks a bucket by adding ``Query.most_per_site``, which dwarfs that
-noise.
+noise. The same kind of query counts the sites whose tables have changed since they were measured.
 """
 
 from __future__ import annotations
@@ -21,10 +21,11 @@ from ..analytics.query import Profile, Query
 from .plan import TabularPlan
 
 CONVENTIONS = "tabular conventions"  # starts the query's name
+CHANGES = f"{CONVENTIONS} since"  # likewise, followed by the ID of the statistics that a plan would reuse
 _ANSWERED, _HAS_LAYOUT, _FILTERS, _ASSUMES, _FIRST_CODES = range(5)
 _FIRST_UNIT = _FIRST_CODES + 100
-# These two stand for codes that run backwards, which no column has.
-_READ_AS_TEXT, _DECLARED_TEXT = _FIRST_CODES + 10, _FIRST_CODES + 20
+# These three stand for codes that run backwards, which no column has.
+_READ_AS_TEXT, _DECLARED_TEXT, CHANGED = _FIRST_CODES + 10, _FIRST_CODES + 20, _FIRST_CODES + 30
 NUM_BUCKETS = 1024
 _UNSPENT = "no statistics were gathered"
 
@@ -107,6 +108,11 @@ def compare_conventions(plan: TabularPlan, answered: Sequence[tuple[Query, Answe
     if table.get(_ANSWERED, 0) < num_sites:  # a stored answer may lack some sites' marks
         return Conventions(warnings=tuple(warnings), text=text)
     return Conventions(table.get(_FILTERS, 0), table.get(_ASSUMES, 0), tuple(warnings), text)
+
+
+def count_changed_tables(query: Query, answers: Answers) -> int:
+    """Read the answer to the query of ``build_change_check``."""
+    return _count_marks([(query, answers)])[query.questions[0].column].get(CHANGED, 0)
 
 
 def _count_marks(answered: Sequence[tuple[Query, Answers]]) -> dict[str, dict[int, int]]:

@@ -44,8 +44,8 @@ class Tabular(Settings):
         ranges: The usual [low, high] of numeric columns, which then need no statistics. This helps at a small ε.
         hidden: For "mlp": the width of each hidden layer.
         reuse_statistics: Reuse the statistics of an earlier submission with the same columns, sites and ε, which
-            spends no budget. They are gathered anew once a site has registered a table again, unless the plan's run
-            is unfinished. Set it to false if a site has only overwritten its file.
+            spends no budget. They are gathered anew if a site's file or its registration has changed, unless the plan's
+            run is unfinished.
     """
 
     target: Column

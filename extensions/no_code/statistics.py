@@ -36,7 +36,7 @@ from ..analytics.query import (
 )
 from ..analytics.sessions import build_reserve_event
 from .budget import find_multiplier, find_total_multiplier
-from .conventions import CONVENTIONS, Conventions, profile_conventions
+from .conventions import CHANGES, CONVENTIONS, Conventions, profile_conventions
 from .histograms import (
     MAGNITUDES,
     SIGNIFICANT,
@@ -258,6 +258,15 @@ def build_convention_checks(plan: TabularPlan, sites: Sequence[str]) -> list[Que
         multiplier = min(multiplier, MAX_DEVIATION / math.sqrt(len(names)))
         queries.append(_build_query(plan, sites, tuple(map(profile_conventions, names)), multiplier, (), CONVENTIONS))
     return queries
+
+
+def build_change_check(plan: TabularPlan, sites: Sequence[str], query_id: str, reserve: float | None) -> Query:
+    """Return a query of negligible cost that counts the sites whose tables have changed since ``query_id``.
+
+    Sites refuse it unless their budgets cover ``reserve``, the rest of the plan.
+    """
+    query = build_convention_checks(plan, sites)[0]
+    return query.model_copy(update={"name": f"{CHANGES} {query_id}", "reserve": reserve})
 
 
 def draft_queries(plan: TabularPlan, sites: Sequence[str]) -> list[Query]:

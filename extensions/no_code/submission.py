@@ -11,6 +11,7 @@ import logging
 import tempfile
 import time
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
@@ -33,12 +34,13 @@ from ...server.api.results import QuerySummary
 from ...server.api.stub import OperationsStub, require_same_version
 from ...stored_plans import read_stored_plan
 from ..analytics.query import Query
-from .conventions import Conventions, compare_conventions
+from .conventions import CONVENTIONS, Conventions, compare_conventions, count_changed_tables
 from .plan import TabularPlan
 from .recipe import build_run, describe_privacy, draft_plan
 from .statistics import (
     Statistics,
     build_budget_check,
+    build_change_check,
     build_convention_checks,
     describe_flow,
     draft_queries,
@@ -95,13 +97,26 @@ async def submit_tabular(
         RoundFailed, TooFewSites: Sites are missing.
     """
     sites = await find_tabular_sites(stub, plan, wait_seconds, warn)
-    reusable = await _list_reusable(stub, plan, sites)
-    if review and await find_same_query(stub, next(gather_statistics(plan, sites)), reusable) is None:
-        await review(stub, plan, sites)
-    conventions, check_ids = await _compare_sites(stub, plan, sites, reusable, note)
+    reusable, unchecked_id = await _list_reusable(stub, plan, sites)
+    check_ids = []
+    if unchecked_id:
+        pending = []
+        with suppress(ConfigError):  # the statistics may show a fault that the sites have corrected since
+            pending = await list_pending_queries(stub, plan, sites)
+        query = build_change_check(plan, sites, unchecked_id, pending[0].reserve if pending else None)
+        check = await _ask(stub, plan, query, None, note)
+        check_ids.append(check.id)
+        if num_changed := count_changed_tables(query, read_answers(check)):
+            note(f"the tables of {num_changed} of the sites have changed, so the statistics are gathered again")
+            reusable = []
+    if review and not reusable:
+        anew = plan.tabular.model_copy(update={"reuse_statistics": False})
+        await review(stub, plan.model_copy(update={"tabular": anew}), sites)
+    conventions, convention_ids = await _compare_sites(stub, plan, sites, reusable, note)
+    check_ids += convention_ids
     for warning in conventions.warnings:
         warn(warning)
-    statistics, query_ids, reused = await _gather(stub, plan, sites, conventions, reusable, note)
+    statistics, query_ids = await _gather(stub, plan, sites, conventions, reusable, note)
     note(describe_flow(statistics, conventions))
     for warning in statistics.warnings:
         warn(warning)
@@ -116,10 +131,6 @@ async def submit_tabular(
                 return replace(earlier, **vars(resumed))
             return earlier
         await _require_no_other_run(stub, plan, query_ids[0])
-        if reused:  # no query has asked whether the sites' budgets still cover the training
-            check = await _ask(stub, plan, build_budget_check(plan, sites, statistics), None, note)
-            read_answers(check)
-            check_ids.append(check.id)
     training, model = await asyncio.to_thread(build_run, plan, statistics, [*query_ids, *check_ids])
     with tempfile.TemporaryDirectory(prefix="foedus-") as scratch:
         initial = write_model(Path(scratch) / "initial", model, durable=False).path
@@ -136,7 +147,7 @@ async def find_tabular_sites(stub: OperationsStub, plan: TabularPlan, wait_secon
 
 async def list_pending_queries(stub: OperationsStub, plan: TabularPlan, sites: list[str]) -> list[Query]:
     """Return what a submission would ask the sites, as far as that is known without asking them."""
-    earlier = [one for one in await _list_reusable(stub, plan, sites) if one.state == "answered"]
+    earlier = [one for one in (await _list_reusable(stub, plan, sites))[0] if one.state == "answered"]
     if await find_same_query(stub, next(gather_statistics(plan, sites)), earlier) is None:
         return await asyncio.to_thread(draft_queries, plan, sites)
     conventions, _ = await _compare_sites(stub, plan, sites, earlier, log.info)  # it only reads earlier answers
@@ -150,16 +161,25 @@ async def list_pending_queries(stub: OperationsStub, plan: TabularPlan, sites: l
     return [query]
 
 
-async def _list_reusable(stub: OperationsStub, plan: TabularPlan, sites: list[str]) -> list[QuerySummary]:
-    """Return the queries since a site last replaced a table, and those by which an unfinished run is recognised."""
+async def _list_reusable(stub: OperationsStub, plan: TabularPlan, sites: list[str]) -> tuple[list[QuerySummary], str]:
+    """Return the queries that a plan may reuse, and the ID of its first statistics if the tables must still match them.
+
+    An unfinished private run is recognised by its queries, and keeps them.
+    """
     if not plan.tabular.reuse_statistics:
-        return []
-    members = await stub.ListSites(operations_pb2.ListSitesRequest())
-    since = max((one.tables_replaced for one in members if one.name in sites), default=0.0)
-    plans = [read_stored_plan(json.dumps(run.plan)) for run in await _list_unfinished(stub, plan.name)]
+        return [], ""
+    runs = [run for run in await _list_unfinished(stub, plan.name) if RESTART_HINT not in run.reason]
+    plans = [read_stored_plan(json.dumps(run.plan)) for run in runs]
     used = {id for one in plans if one.privacy for id in one.training.parameters.get(STATISTICS, ())}
-    listed = await stub.ListQueries(operations_pb2.ListQueriesRequest())
-    return [one for one in reversed(listed) if one.state != "failed" and (one.created > since or one.id in used)]
+    queries = await stub.ListQueries(operations_pb2.ListQueriesRequest())
+    listed = sorted((one for one in reversed(queries) if one.state != "failed"), key=lambda one: one.id not in used)
+    first_id = await find_same_query(stub, next(gather_statistics(plan, sites)), listed)
+    first = next((one for one in listed if one.id == first_id), None)
+    if first is None:
+        return [], ""
+    # Older statistics may describe another version of a table. The conventions precede the first statistics.
+    kept = [one for one in listed if one.created >= first.created or one.id in used or one.name.startswith(CONVENTIONS)]
+    return kept, first.id if first.state == "answered" and first.id not in used else ""
 
 
 def _read_names(plan: TabularPlan) -> Cohort:
@@ -231,8 +251,8 @@ async def _gather(
     conventions: Conventions,
     earlier: list[QuerySummary],
     note: Report,
-) -> tuple[Statistics, list[str], bool]:
-    """Return the statistics, the IDs of their queries, and whether all of those were asked earlier."""
+) -> tuple[Statistics, list[str]]:
+    """Return the statistics and the IDs of their queries."""
     survey, ids = gather_statistics(plan, sites, conventions.text), list[str]()
     try:
         query = next(survey)
@@ -248,7 +268,7 @@ async def _gather(
             ids.append(shown.id)
             query = survey.send(answers)
     except StopIteration as finished:
-        return finished.value, ids, set(ids) <= {one.id for one in earlier}
+        return finished.value, ids
 
 
 async def find_same_query(stub: OperationsStub, query: Query, earlier: list[QuerySummary]) -> str | None:

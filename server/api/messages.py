@@ -57,7 +57,6 @@ class MemberDetails(Member):
     signing_key_hex: Annotated[str, Field(pattern="^([0-9a-f]{2})*$")] = ""
     without_data: bool = False  # it had neither a task nor records when it last connected
     is_split_worker: bool = False
-    tables_replaced: float = 0.0  # when a connected site last replaced or removed a table, by the server's clock
 
     @property
     def signing_key(self) -> bytes:

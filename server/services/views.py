@@ -16,7 +16,6 @@ from ...privacy.committee.roster import CommitteeRoster
 from ...privacy.secagg.crypto.roster import Roster
 from ...privacy.secagg.crypto.signing import site_id
 from ...privacy.submitters.statements import QueryRequest
-from ...protos.features import find_tables_replaced
 from ...protos.messages import SPLIT_WORKER, Phase
 from ...protos.v1 import operations_pb2
 from ...protos.versions import describe_mismatch
@@ -217,7 +216,6 @@ def describe_member(fed: Federation, record: Member, hosts: Container[str] = ())
         device=session.hello.device,
         copy_origin=session.find_copy(fed.clock.now()),
         is_split_worker=SPLIT_WORKER in session.hello.features,
-        tables_replaced=find_tables_replaced(session.hello, session.since),
     )
 
 

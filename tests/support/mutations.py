@@ -1271,6 +1271,9 @@ MUTATIONS = {
     "random-held-out-split-outlasts-its-run": Mutation(
         "members.name_split", "test_only_one_run_relies_on_held_out_records_that_cannot_be_recognised", "{run}", ""
     ),
+    "changed-table-keeps-its-statistics": Mutation(
+        "statistics.mark_change", "test_statistics_are_reused_until_one_site_changes_its_table", "has_changed *", "0 *"
+    ),
     "stale-members-trusted": Mutation(
         "Members.knows", "test_lost_members_are_not_taken_for_none", "_count_additions(self.origin, charged)", "0"
     ),

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Collection
-from contextlib import suppress
 from pathlib import Path
 from typing import Annotated, Literal
 
@@ -12,7 +10,6 @@ from pydantic import Field, model_validator
 
 from ....columns.dictionary import Column
 from ....core.configuration import Settings, read_toml, validate
-from ....core.files import write
 from ....errors import SiteVeto
 from ....plan import Name
 from ...storage.home import SiteHome
@@ -109,15 +106,3 @@ def load_data_settings(home: Path) -> DataSettings:
 def find_table(home: Path, columns: Collection[str]) -> TableEntry:
     """Return the registered table that has all these columns, without reading it; raise ``SiteVeto`` if none does."""
     return load_data_settings(home).find(columns)
-
-
-def record_replacement(home: SiteHome) -> None:
-    """Note that a table was replaced or removed, so that no plan reuses its statistics."""
-    write(home.tables_replaced, str(time.time_ns() // 10**6))
-
-
-def read_replacement(home: SiteHome) -> int:
-    """Return the Unix time in milliseconds of the last ``record_replacement``, or 0."""
-    with suppress(OSError, ValueError):
-        return int(home.tables_replaced.read_text())
-    return 0

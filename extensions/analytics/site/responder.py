@@ -29,6 +29,7 @@ from ....client_sdk.rounds.isolation.site_tasks import SiteWorkers, is_imported
 from ....client_sdk.rounds.task_thread import run_task_code
 from ....client_sdk.storage.home import SiteHome
 from ....client_sdk.trainer.call import Call, Control
+from ....core import extensions
 from ....core.configuration import validate_json
 from ....core.logs import log_event
 from ....errors import Objection, SiteVeto
@@ -100,7 +101,11 @@ class QueryMasker:
             self._counters[work] = counted = _Counted(query, source, counters_K)
             return counted
         await asyncio.to_thread(require_query_budget, self.accounts, query, source, work.run)
-        counters_K = await self._compute_counters(source, question, query, policy)
+        marks_K: Integers | int = 0
+        if isinstance(source, TableEntry):  # before the table is read, so that no later change is missed
+            arguments = query, work.run, source, self.home.path, self.secagg.store
+            marks_K = await asyncio.to_thread(extensions.no_code.mark_change, *arguments)
+        counters_K = marks_K + await self._compute_counters(source, question, query, policy)
         policy.analytics.require_records(query, num_records(query, counters_K))
         self._counters[work] = counted = _Counted(query, source, counters_K)
         log_event(log, "query_counted", work=str(work), name=query.name, counters=len(counters_K))

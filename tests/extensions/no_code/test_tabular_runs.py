@@ -2,7 +2,6 @@
 
 import asyncio
 import json
-import time
 from contextlib import asynccontextmanager, suppress
 from functools import reduce
 from importlib.util import find_spec
@@ -19,6 +18,7 @@ from foedus.client_sdk.connection.results import export_site_model
 from foedus.client_sdk.policy import Policy
 from foedus.client_sdk.studies.decisions import approve_study
 from foedus.client_sdk.studies.overview import list_studies
+from foedus.core.parameters import STATISTICS
 from foedus.errors import RESTART_HINT, ConfigError, FoedusError, PolicyRefused, TooFewSites
 from foedus.extensions.analytics.query import Query
 from foedus.extensions.no_code.model import TabularModel
@@ -204,7 +204,7 @@ async def test_repeated_submission_spends_nothing_twice(tmp_path):
         for model in ("logistic", "linear"):  # the classes are forgotten
             with pytest.raises(ConfigError, match="the target 'outcome'"):
                 await trial.submit(make_plan("outcome", model, 8))
-        assert len(list_uses(home)) == 2  # the comparison of the sites, and the first statistics
+        assert len(list_uses(home)) == 3  # the comparison of the sites, the first statistics, the check for changes
         plan = make_plan("outcome", "logistic", 8, {"classes": ["home", "=ward", "intensive care"]}, rounds=8)
         run = await trial.submit(plan)
         await local.operator().ChangeRun(operations_pb2.ChangeRunRequest(run=run.id, action="pause"))
@@ -368,18 +368,11 @@ async def test_sites_without_a_budget_repeat_a_private_plan(tmp_path, rule):
 
 
 async def test_statistics_are_gathered_anew_after_a_correction_unless_the_run_is_unfinished(tmp_path):
-    async def correct(factor):
-        started = time.time()
-        for index, home in enumerate(trial.homes):
+    def correct(factor):
+        for index in range(len(trial.homes)):
             file = tmp_path / f"site-{index}.csv"
-            pd.read_csv(file).eval(f"income = income * {factor}").to_csv(file, index=False)
-            words = ["site", "data", "add", str(file), "--columns", ",".join([*FEATURES, "cost"])]
-            assert CliRunner().invoke(root, [*words, "--home", str(home.path)]).exit_code == 0
-        while True:  # the sites announce it when they next read their policies
-            members = await trial.local.operator().ListSites(operations_pb2.ListSitesRequest())
-            if sum(one.tables_replaced > started for one in members) == len(trial.homes):
-                return
-            await asyncio.sleep(0.1)
+            pd.read_csv(file).eval(f"income = income * {factor}").to_csv(tmp_path / "draft", index=False)
+            (tmp_path / "draft").replace(file)  # the sites may be reading it
 
     async def read_scale(run):
         shown = await trial.local.ended(run.id)
@@ -391,10 +384,34 @@ async def test_statistics_are_gathered_anew_after_a_correction_unless_the_run_is
     async with federation(tmp_path) as trial:
         run = await trial.submit(plan)
         await trial.local.operator().ChangeRun(operations_pb2.ChangeRunRequest(run=run.id, action="pause"))
-        await correct(0.001)
+        correct(0.001)
         assert (await trial.submit(plan)).id == run.id
         assert 0.1 < await read_scale(run) / scale < 10
         assert 0.1 < 1000 * await read_scale(await trial.submit(plan)) / scale < 10
+
+
+@pytest.mark.parametrize("change", ["export", "cell", "options"])
+async def test_statistics_are_reused_until_one_site_changes_its_table(tmp_path, change):
+    async def list_statistics():
+        shown = await trial.local.ended((await trial.submit(make_plan(epsilon=3, rounds=1))).id)
+        assert (shown.state, shown.reason) == ("finished", "")
+        return shown.plan["training"]["parameters"][STATISTICS]
+
+    async with federation(tmp_path) as trial:
+        before, file = await list_statistics(), tmp_path / "site-0.csv"
+        if change == "export":  # the same bytes in a new file
+            content = file.read_bytes()
+            file.unlink()
+            file.write_bytes(content)
+        elif change == "cell":
+            table = pd.read_csv(file)
+            table.loc[0, "income"] = 1.0
+            table.to_csv(file, index=False)
+        else:
+            words = ["site", "data", "add", str(file), "--columns", ",".join([*FEATURES, "cost"]), "--missing", "n.d."]
+            assert CliRunner().invoke(root, [*words, "--home", str(trial.homes[0].path)]).exit_code == 0
+        after = await list_statistics()
+    assert (before[0] == after[0]) == bool(set(before) & set(after)) == (change == "export")
 
 
 async def test_a_paused_run_passes_the_review_and_continues(tmp_path):
