@@ -1013,6 +1013,17 @@ def _list_given(table: object) -> dict[str, Any] | None:
     return dict(table) if isinstance(table, dict) else None
 
 
+def unset_default_epsilon(privacy: Settings | None, given: object) -> None:
+    """Mark the ε of a validated ``[privacy]`` table as a default, unless the author's table ``given`` has one."""
+    if privacy is not None and "target_epsilon" not in (_list_given(given) or {}):
+        privacy.model_fields_set.discard("target_epsilon")
+
+
+def has_default_epsilon(privacy: Any) -> bool:
+    """Return whether a validated ``[privacy]`` table has a target ε that its author has not stated."""
+    return getattr(privacy, "target_epsilon", None) is not None and "target_epsilon" not in privacy.model_fields_set
+
+
 def _has_only_parameters(training: object) -> bool:
     """Return whether a ``[training]`` table, before validation, holds only the task's own hyperparameters."""
     return (_list_given(training) or {}).keys() == {"parameters"}
@@ -1124,6 +1135,7 @@ class Plan(_AdaptiveSettings):
         privacy: Differential privacy: DP-SGD with ``unit = "example"``, or central DP with ``unit = "site"``.
             ``target_epsilon`` alone selects DP-SGD with automatic settings, and the default is ``target_epsilon = 8``.
             "none", or None in Python, turns it off. A plan with ``[training]`` or ``algorithm`` must state it.
+            A real run with fewer than 31 rounds, or without test data, must state ``target_epsilon``.
         purpose: What the study is for. It is shown to the sites.
         approval_reference: The study's approval, such as an ethics committee's file number. It is shown to the sites.
     """
@@ -1277,7 +1289,9 @@ class Plan(_AdaptiveSettings):
             values = {"privacy": None} | values
         elif values.keys().isdisjoint({"training", "algorithm"}):
             values = {"privacy": {}} | values
-        privacy = values.get("privacy")
+        privacy: Any = values.get("privacy")
+        if has_default_epsilon(privacy):  # the table of another plan, of which the validators read only the set keys
+            return values | {"privacy": privacy.model_copy(update={"target_epsilon": DEFAULT_EPSILON})}
         if isinstance(privacy, dict) and privacy.keys().isdisjoint({"unit", "noise_multiplier", "target_epsilon"}):
             return values | {"privacy": privacy | {"target_epsilon": DEFAULT_EPSILON}}
         return values | {"privacy": None} if privacy == "none" else values
@@ -1396,6 +1410,7 @@ class Plan(_AdaptiveSettings):
             plan.model_fields_set.difference_update(
                 {"privacy", "rounds", "training", "algorithm", "evaluation"} - values.keys()
             )
+            unset_default_epsilon(plan.example_privacy, values.get("privacy"))
             if plan.has_auto_schedule and _has_only_parameters(values.get("training")):
                 plan.training.model_fields_set.discard("epochs")
         return plan

@@ -8,7 +8,7 @@ from typing import Any, Literal
 from ..core.conflict import Conflict, raise_conflicts
 from ..core.notice import Notice
 from ..errors import ConfigError
-from ..plan import MIN_MASKED_SITES, Plan, SecureAggregation
+from ..plan import AUTO_ROUNDS, DEFAULT_EPSILON, MIN_MASKED_SITES, Plan, SecureAggregation, has_default_epsilon
 from .ported_training import describe_ported
 
 
@@ -59,6 +59,21 @@ def refuse_without_dp_sgd(what: str) -> ConfigError:
         hint='to train without differential privacy, write privacy = "none" in the plan (privacy=None in Python), '
         "and have each site join with --max-epsilon none; for DP-SGD, use a TorchTask",
     )
+
+
+def require_stated_epsilon(
+    privacy: object, rounds: int, *, default_rounds: int = AUTO_ROUNDS, has_test_data: bool = True
+) -> None:
+    """Raise ConfigError if a real run looks like a trial, but would spend a site's whole budget by default."""
+    if not has_default_epsilon(privacy) or not rounds or (rounds >= default_rounds and has_test_data):
+        return
+    what = f"has rounds = {rounds}" if rounds < default_rounds else "would be evaluated on no test data"
+    text = f"the run {what} and states no ε, so it would spend ε = {DEFAULT_EPSILON:g}, a site's whole default budget"
+    hint = (
+        "try the plan in a simulation, which spends nothing, or state the run's ε, as in "
+        f"privacy = {{ target_epsilon = 2 }}; to spend the whole budget, state {DEFAULT_EPSILON:g}"
+    )
+    raise_conflicts([Conflict("defaults/unstated-epsilon", text, hint)])
 
 
 def fit_defaults_to_sites(plan: Plan, num_sites: int) -> tuple[Plan, list[Notice]]:

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, Literal, Self
 
-from pydantic import Field, PositiveInt, ValidationInfo, WrapValidator, model_validator
+from pydantic import Field, ModelWrapValidatorHandler, PositiveInt, ValidationInfo, WrapValidator, model_validator
 
 from ...columns.cells import to_key
 from ...columns.dictionary import Column, Dictionary
@@ -25,7 +25,9 @@ from ...plan import (
     Protection,
     Purpose,
     accept_registered,
+    unset_default_epsilon,
 )
+from ...planning.defences import require_stated_epsilon
 from ..analytics.query import Category
 
 MAX_CLASSES = 256
@@ -139,7 +141,7 @@ class TabularPlan(Settings):
         tabular: The columns and the model.
         privacy: Differential privacy; by default, ``target_epsilon = 8``. "none", or None in Python, turns it off,
             which sites with a privacy budget refuse. A plan with ``[training]`` or ``algorithm`` must state it.
-        rounds: Number of rounds.
+        rounds: Number of rounds. A real run with fewer than the default must state ``privacy.target_epsilon``.
         seed: Seed of the initial model and of batches without DP.
         protection: Secure aggregation mode, as in any plan. Under "homomorphic", any site or submitter who colludes
             with the server reads every update.
@@ -191,6 +193,18 @@ class TabularPlan(Settings):
         if privacy is not None and isinstance(rule, dict) and not _asks_for_sum(values, rule):
             rule = {"name": ROBUST} | rule
         return values | {"privacy": privacy, "aggregator": rule}
+
+    @model_validator(mode="wrap")
+    @classmethod
+    def _unset_default_epsilon(cls, values: Any, handler: ModelWrapValidatorHandler[Self]) -> Self:
+        plan = handler(values)
+        if isinstance(values, dict):
+            unset_default_epsilon(plan.privacy, values.get("privacy"))
+        return plan
+
+    def require_stated_epsilon(self) -> None:
+        """Raise ConfigError if a real run of this plan is shortened, but would spend the default ε."""
+        require_stated_epsilon(self.privacy, self.rounds, default_rounds=TabularPlan.model_fields["rounds"].default)
 
     @model_validator(mode="after")
     def _validate_dictionary(self) -> TabularPlan:

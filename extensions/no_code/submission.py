@@ -139,6 +139,7 @@ async def submit_tabular(
 
 async def find_tabular_sites(stub: OperationsStub, plan: TabularPlan, wait_seconds: float, warn: Report) -> list[str]:
     """Return the sites that take part in a tabular plan, or raise ConfigError or TooFewSites if it cannot run."""
+    plan.require_stated_epsilon()
     await require_same_version(stub)
     sites = await _wait_for_sites(stub, plan, wait_seconds, warn)
     await asyncio.to_thread(check_tabular_plan, plan, len(sites))

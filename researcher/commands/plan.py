@@ -67,7 +67,9 @@ def check(
     from ...algorithms.description import list_needing_consent
     from ...algorithms.registry import algorithm_for
     from ...core.configuration import read_toml, validate
+    from ...errors import ConfigError
     from ...planning.check.verdict import Blocked, check_plan
+    from ...planning.defences import require_stated_epsilon
     from ...planning.noise_limit import describe_needed_records, has_noise_limit, measure_model
     from ...planning.outline import NOMINAL_LAYOUT
     from ...planning.summary import summarise_plan
@@ -84,6 +86,13 @@ def check(
     parsed = validate(Plan, stated, str(path))
     layout = _find_layout(parsed, path.parent, model, values)
     result = check_plan(stated, sites, layout or NOMINAL_LAYOUT, SiteLink(mbit * 1e6 / 8, rtt_ms / 1000))
+    if not isinstance(result, Blocked):
+        try:
+            if tabular is not None:
+                tabular.require_stated_epsilon()
+            require_stated_epsilon(parsed.privacy, parsed.rounds, has_test_data=parsed.evaluation.every > 0)
+        except ConfigError as error:
+            result = Blocked(error, refused=True, nearest=None)
     data = {"name": parsed.name, "sites": sites, "coordinator": parsed.coordinator, "rule": parsed.aggregator.name}
     data |= {"protection": parsed.protection, "auto": parsed.protection_is_auto}
     data |= {"algorithm": parsed.algorithm.name if parsed.algorithm else "fedavg"}

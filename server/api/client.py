@@ -21,7 +21,8 @@ from ...core.lookup import resolve_name
 from ...core.review_rules import NOTHING_SPENT
 from ...errors import ConfigError, ConnectionFailed, NotFound, PeerUntrusted, RoundFailed, VersionMismatch
 from ...models.modelfile import Model, write_model
-from ...plan import Plan
+from ...plan import Plan, has_default_epsilon
+from ...planning.defences import require_stated_epsilon
 from ...planning.ported_training import adopt_best_metric, describe_ported
 from ...privacy.queries.policy import fit_quantiles
 from ...privacy.submitters.statements import AmendRequest, ExtendRequest
@@ -148,8 +149,8 @@ class Client:
             note: Receives a line about each query of a tabular plan, and its total ε.
 
         Raises:
-            ConfigError: The plan or the model is invalid, there is no model, or the plan has DP-SGD and the task
-                cannot use it.
+            ConfigError: The plan or the model is invalid, there is no model, the plan has DP-SGD and the task
+                cannot use it, or a run with fewer rounds than the default or without test data states no ε.
             LayoutMismatch: The checkpoint does not match the task.
             PolicyRefused: A site refuses a tabular plan's columns, or its budget does not cover the plan.
         """
@@ -169,6 +170,7 @@ class Client:
                     )
                 )
             checked, path = _load_submission(cast(PlanSource, plan), model, Path(scratch))
+            self._require_stated_epsilon(checked, model)
             created = self.call(
                 lambda stub: operator.submit(stub, checked, path, skip=skip, wait_seconds=wait_seconds, warn=warn)
             )
@@ -203,6 +205,7 @@ class Client:
                     lambda stub: extensions.no_code.review_tabular(stub, tabular, wait_seconds=wait_seconds, warn=warn)
                 )
             checked, source = _load_submission(cast(PlanSource, plan), model, Path(scratch))
+            self._require_stated_epsilon(checked, model)
 
             async def ask(stub: OperationsStub) -> RunReview:
                 patterns = [skip] if isinstance(skip, str) else skip
@@ -641,6 +644,19 @@ class Client:
         """
         request = operations_pb2.QueryRequest(query=self._resolve_query(query))
         return read_query(self.call(lambda stub: stub.ShowQuery(request)))
+
+    def _require_stated_epsilon(self, plan: Plan, model: object) -> None:
+        """Refuse a trial with the default ε. Without a task, a dry run asks the sites whether they would evaluate."""
+        require_stated_epsilon(plan.privacy, plan.rounds, has_test_data=plan.evaluation.every > 0)
+        if not has_default_epsilon(plan.privacy):
+            return
+        if hasattr(model, "outline_evaluation"):
+            has_test_data = model.outline_evaluation().has_held_out
+        else:
+            from .review import would_evaluate  # imports the server's plan checks
+
+            has_test_data = self.call(lambda stub: would_evaluate(stub, plan))
+        require_stated_epsilon(plan.privacy, plan.rounds, has_test_data=has_test_data)
 
     def _resolve_query(self, query: QuerySummary | str, *, strict: bool = False) -> str:
         return _resolve(query, self.queries, "query", "foedus analytics ls", strict=strict)

@@ -5,9 +5,11 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
+from ...errors import ConfigError
 from ...models.layout import Layout
 from ...models.modelfile import ModelFile
 from ...plan import Plan
+from ...planning.outline import NOMINAL_LAYOUT
 from ...protos.v1 import operations_pb2
 from ..storage.bases import hash_as_stored
 from .results import RunReview
@@ -24,6 +26,18 @@ async def review_plan(stub: OperationsStub, plan: Plan, model: Path) -> RunRevie
         return build_review_request(plan, file.layout, hash_as_stored(file), model.stat().st_size)
 
     return await ask_for_review(stub, await asyncio.to_thread(describe_model))
+
+
+async def would_evaluate(stub: OperationsStub, plan: Plan) -> bool:
+    """Return False if sites accept a plan as it is, and none of them would send metrics."""
+    try:
+        review = await ask_for_review(stub, build_review_request(plan, NOMINAL_LAYOUT))
+    except ConfigError:  # the submission has the real model, and reports any fault
+        return True
+    accepting = [
+        one for one in review.sites if not one.absence and all(each.remedy == "approval" for each in one.objections)
+    ]
+    return {one.metrics for one in accepting} != {"none"}
 
 
 def build_review_request(

@@ -13,7 +13,7 @@ from reviewed_sites import approve, find_study, list_charges, list_homes, list_r
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("noise_limit")]
 
-PLAN = {"rounds": 2, "aggregator": "mean", "evaluation": {"every": 0}}
+PLAN = {"rounds": 2, "aggregator": "mean", "evaluation": {"every": 0}, "privacy": {"target_epsilon": 8}}
 
 
 def build_model():
@@ -44,7 +44,7 @@ def test_a_drowned_study_is_refused_before_any_charge_unless_it_insists(tmp_path
             until(lambda: not any(map(list_reserving, homes)))
             assert not any(map(list_charges, homes))
 
-        run = submit(privacy={"ignore_noise_limit": True})
+        run = submit(privacy={"target_epsilon": 8, "ignore_noise_limit": True})
         for home in homes:
             find_study(home, run)
             page = CliRunner().invoke(studies, ["show", run, "--home", str(home.path)]).output

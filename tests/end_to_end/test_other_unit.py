@@ -19,7 +19,7 @@ from sklearn.metrics import roc_auc_score
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1200)]
 
-PRIVATE = {"name": "risk", "task": "risk", "rounds": 6}
+PRIVATE = {"name": "risk", "task": "risk", "rounds": 6, "privacy": {"target_epsilon": 8}}
 
 
 def until(condition, seconds=400):

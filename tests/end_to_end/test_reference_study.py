@@ -22,7 +22,7 @@ from safetensors.torch import load_file
 
 # Stating the default of approve_studies leaves the approvals to the test.
 POLICY = {"approve_studies": True, "datasets": {"site": {"unit": "person"}}}
-PLAN = {"rounds": 6}
+PLAN = {"rounds": 6, "privacy": {"target_epsilon": 8}}
 
 
 def list_warnings(run):
@@ -100,7 +100,7 @@ def test_a_simulation_logs_no_warning(num_sites, caplog):
 
 @pytest.mark.slow
 def test_sites_without_a_budget_send_noisy_metrics_under_dp_sgd():
-    tasks, plan = make_unequal_tasks(2), {"rounds": 2}
+    tasks, plan = make_unequal_tasks(2), PLAN | {"rounds": 2}
     with foedus.local_federation(tasks, policy=OPEN_POLICY) as federation:
         client = federation.client
         review, run = client.review(plan, tasks["site-0"]), settle(client, client.submit(plan, tasks["site-0"]))

@@ -105,7 +105,7 @@ def test_repeated_patients_refuse_only_private_simulations_until_they_are_declin
 def test_a_local_federation_has_the_default_policy_and_accepts_the_exposure_of_two_sites():
     task = make_task()
     with foedus.local_federation(task, sites=2) as federation:
-        run = federation.client.wait(federation.client.submit({"rounds": 2}, task))
+        run = federation.client.wait(federation.client.submit({"rounds": 2, "privacy": {"target_epsilon": 8}}, task))
         homes = [SiteHome(federation.folder / site.name) for site in federation.client.sites()]
         for home in homes:
             policy, (study,) = load_policy(home), list_studies(home)
@@ -118,7 +118,7 @@ def test_a_local_federation_has_the_default_policy_and_accepts_the_exposure_of_t
 def test_a_policy_that_states_approve_studies_leaves_them_to_the_caller():
     task = make_task()
     with foedus.local_federation(task, sites=2, policy={"approve_studies": True}) as federation:
-        run = federation.client.submit({"rounds": 2}, task)
+        run = federation.client.submit({"rounds": 2, "privacy": {"target_epsilon": 8}}, task)
         with pytest.raises(TimeoutError):
             federation.client.wait(run, 3)
         for site in federation.client.sites():

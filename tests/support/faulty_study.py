@@ -84,7 +84,7 @@ class Study:
         assert result.exit_code == 0, result.output
 
     def submit(self, mode, rounds, model=None, **keys):
-        plan = {"name": mode, "task": "risk", "rounds": rounds}
+        plan = {"name": mode, "task": "risk", "rounds": rounds, "privacy": {"target_epsilon": 8}}
         model = model or faulty_study_task.make(self.folder / "south")
         self.run, self.rounds = self.client.submit(plan | MODES[mode] | keys, model).id, rounds
 

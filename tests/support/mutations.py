@@ -1035,6 +1035,9 @@ MUTATIONS = {
     "changed-split-starves-its-run": Mutation(
         "PrivacyBudgets._require_room_to_finish", "test_a_changed_split_cannot_use_up_the_training_of_a_reserved_run"
     ),
+    "trial-spends-the-default-epsilon": Mutation(
+        "defences.require_stated_epsilon", "test_a_trial_must_state_its_epsilon"
+    ),
     "charge-stays-open": Mutation("Ledger.close_charge", "test_a_training_that_has_ended_is_charged_again"),
     "failed-training-is-free": Mutation(
         "JobExecutor._close_charge", "test_dp_sgd_retries_that_are_charged_pause_the_run"

@@ -14,7 +14,8 @@ def run_study(num_sites, policy, **keys):
     """Return the finished run, and one site's record of it."""
     tasks = {f"site-{seed}": make_task(seed, 600 * (1 + seed)) for seed in range(num_sites)}
     with foedus.local_federation(tasks, policy=policy) as federation:
-        submitted = federation.client.submit({"name": "p", "task": "risk", "rounds": 4} | keys, tasks["site-0"])
+        plan = {"name": "p", "task": "risk", "rounds": 4, "privacy": {"target_epsilon": 8}}
+        submitted = federation.client.submit(plan | keys, tasks["site-0"])
         run = settle(federation.client, submitted, 120)
         assert run.state == "finished", run.reason
         (study,) = list_studies(list_homes(federation)["site-0"])

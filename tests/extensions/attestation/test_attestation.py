@@ -298,7 +298,7 @@ async def test_a_tabular_plan_names_the_site_whose_attestation_is_refused(serve,
         Site(local, machine, "paris")
         await Site(local, machine).call(OPEN)
         model = {"target": "cost", "features": ["days"], "model": "linear"}
-        tabular = validate(TabularPlan, {"name": "costs", "rounds": 1, "tabular": model}, "a test")
+        tabular = validate(TabularPlan, {"name": "costs", "tabular": model}, "a test")
         with pytest.raises(TooFewSites, match="paris: not connected; berlin: attestation refused"):
             await submit_tabular(local.operator(), tabular, wait_seconds=0)
 

@@ -98,7 +98,7 @@ def test_a_bare_plan_runs_at_default_sites(tmp_path, shares):
                 federation.client.submit(BARE)
             assert "add a site" in refused.value.hint
             return
-        run = federation.client.wait(federation.client.submit(BARE | {"rounds": 6}))
+        run = federation.client.wait(federation.client.submit(BARE | {"rounds": 6, "privacy": {"target_epsilon": 8}}))
         model = federation.client.fetch(run, path=tmp_path / "model").path
     assert (run.state, run.plan["aggregator"]["name"], run.plan["protection"]) == ("finished", "agreement", "committee")
     (new := make_patients(1000, seed=1)).to_csv(tmp_path / "new.csv", index=False)
