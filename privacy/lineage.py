@@ -10,6 +10,7 @@ import math
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field, replace
 
+from ..core.valid_json import dump_json
 from .guarantee import Guarantee, find_weakest
 
 UNPROTECTED = Guarantee(training_epsilon=math.inf, held_out_epsilon=math.inf, delta=0.0, disjoint=False)
@@ -41,7 +42,7 @@ class Lineage:
 
     def to_json(self) -> str:
         """Serialise the lineage for storage."""
-        return json.dumps(asdict(self))
+        return dump_json(asdict(self))
 
 
 def read_lineage(text: str) -> Lineage:

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Final
 
 from ...core.mounts import MOUNTS, find_filesystem_type
+from ...core.sqlite_version import require_sqlite
 from ...errors import Corrupt, DiskFull, SchemaTooNew, StoreError
 
 SCHEMA_VERSION: Final = 2
@@ -51,9 +52,11 @@ def open_outbox_database(path: Path) -> sqlite3.Connection:
     takes five and writes three times as much.
 
     Raises:
+        ConfigError: SQLite is too old.
         SchemaTooNew: a newer foedus wrote it.
         StoreError: it cannot be opened or is not a database.
     """
+    require_sqlite()
     with database_errors(path):
         # Methods run in threads, one at a time: ``Outbox`` holds the lock.
         db = sqlite3.connect(path, isolation_level=None, check_same_thread=False)

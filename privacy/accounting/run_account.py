@@ -6,6 +6,7 @@ import json
 from collections.abc import Iterable
 from dataclasses import asdict, dataclass, replace
 
+from ...core.valid_json import dump_json
 from ..events import Event, event_from_dict, event_to_dict
 from .accountant import compute_privacy_loss
 from .adjacency import describe_adjacency
@@ -43,7 +44,7 @@ class RunAccount:
 
     def to_json(self) -> str:
         """Serialise the account for storage."""
-        return json.dumps(asdict(self) | {"events": [event_to_dict(event) for event in self.events]})
+        return dump_json(asdict(self) | {"events": [event_to_dict(event) for event in self.events]})
 
 
 def read_account(text: str) -> RunAccount:

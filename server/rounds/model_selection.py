@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from dataclasses import asdict, dataclass, field, replace
 
 from ...core.notice import Notice
+from ...core.valid_json import dump_json
 from ...plan import Plan
 from ...planning.rule_choice import distrusts_metrics
 from ..monitoring.notice_sources import comparability as notices
@@ -46,7 +47,7 @@ class Selection:
     convergence: Convergence = field(default_factory=Convergence)
 
     def to_json(self) -> str:
-        return json.dumps(asdict(self), default=sorted)
+        return dump_json(asdict(self), default=sorted)
 
     @classmethod
     def from_json(cls, text: str) -> Selection:

@@ -11,13 +11,13 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-import json
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
 
 from sqlalchemy import ColumnElement, FromClause, Select, bindparam, func, select
 
+from ...core.valid_json import dump_json
 from ...errors import Corrupt
 from .database import Connection, Store, json_value
 from .database.schema import EVENTS
@@ -45,7 +45,7 @@ def append_event(db: Connection, unix_seconds: float, name: str, fields: Mapping
     seq, previous = read_head(db)
     actor, task = _acting.get()
     named = {"actor": actor if task is _find_task() else SERVER, **fields}
-    text = json.dumps(named, sort_keys=True, separators=(",", ":"), default=str)
+    text = dump_json(named, sort_keys=True, separators=(",", ":"), default=str)
     digest = _digest(previous, unix_seconds, name, text)
     db.insert(EVENTS, seq=seq + 1, unix_seconds=unix_seconds, name=name, fields=text, digest=digest)
     db.cache.put("events", {"head": (seq + 1, digest)})

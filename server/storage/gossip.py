@@ -16,6 +16,7 @@ from sqlalchemy import ColumnElement, Select, Update, bindparam, case, func, sel
 
 from ...aggregators.gossip.topology import Graph
 from ...core.clock import Clock
+from ...core.valid_json import dump_json
 from ...protos.messages import Evaluation, Phase, Work
 from .audit_log import append_event
 from .database import Connection, Store, given, matching
@@ -170,7 +171,7 @@ class GossipRecords:
                 finished=self.clock.now(),
             )
             if pooled:
-                db.update(ROUNDS, {"run": run, "number": number}, pooled=json.dumps(pooled))
+                db.update(ROUNDS, {"run": run, "number": number}, pooled=dump_json(pooled))
             erase_counts(db, run, number)
             if selection:
                 db.update(RUNS, {"id": run}, selection=selection)

@@ -14,6 +14,7 @@ from sqlalchemy import Double, bindparam, cast, func, select, update
 
 from ...core.clock import Clock
 from ...core.protections import MODES, ProtectionMode
+from ...core.valid_json import dump_json
 from ...errors import NotFound
 from ...plan import Protection
 from ...protos.messages import Phase, Work
@@ -385,7 +386,7 @@ class RoundRecords:
                 {"run": run, "number": number, "state": RoundState.COMMITTED},
                 state=RoundState.EVALUATED,
                 evaluation_metrics=json.dumps(dict(metrics)),
-                pooled=json.dumps(pooled) if pooled else "",
+                pooled=dump_json(pooled) if pooled else "",
                 finished=self.clock.now(),
             )
             erase_counts(db, run, number)

@@ -51,6 +51,9 @@ MUTATIONS = {
     "any-peer-names-the-caller": Mutation(
         "relay.find_caller", "test_only_the_ingress_can_name_the_caller", "address in network", "True"
     ),
+    "infinity-in-the-audit-log": Mutation(
+        "valid_json.dump_json", "test_the_audit_log_holds_only_valid_json", "repair_json(json", "(json"
+    ),
     "tunnel-buffers-without-limit": Mutation(
         "pipe.pipe",
         "test_a_stalled_receiver_stops_the_sender_and_then_loses_its_connection",

@@ -8,6 +8,8 @@ from contextlib import AbstractContextManager
 from pathlib import Path
 
 from ....core.files import is_fsync_enabled
+from ....core.sqlite_version import require_sqlite
+from ....core.valid_json import repair_json
 from ....errors import Corrupt, DiskFull, StoreError
 from ..durability.sqlite_log import SqliteLog
 from .backend import Backend, Cursor, replace_surrogates
@@ -20,6 +22,7 @@ class SQLiteBackend(Backend):
     connection: sqlite3.Connection
 
     def __init__(self, path: Path, *, read_only: bool = False) -> None:
+        require_sqlite()
         self.path, self.name, self.read_only = path, str(path), read_only
         uri = f"{path.absolute().as_uri()}?mode={'ro' if read_only else 'rwc'}"
         try:
@@ -80,6 +83,7 @@ class SQLiteBackend(Backend):
 
     def _configure(self) -> None:
         self.connection.row_factory = sqlite3.Row
+        self.connection.create_function("repair_json", 1, repair_json, deterministic=True)
         if self.read_only:
             return
         # Applies to a new database. A commit changes a few short rows, but writes whole pages.

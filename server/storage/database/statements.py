@@ -42,12 +42,16 @@ from sqlalchemy import (
 from sqlalchemy.ext.compiler import compiles
 from sqlalchemy.sql.compiler import SQLCompiler
 
-# PostgreSQL rejects a whole JSON document for one NUL, lone surrogate, NaN or infinity. The first pattern keeps escaped
+# A stored document may contain NaN or Infinity, and an entry of the audit log cannot be rewritten. SQLite before 3.42
+# rejects the whole document for that.
+_AS_SQLITE_JSON: Final = "CASE WHEN instr({0}, 'NaN') + instr({0}, 'Infinity') THEN repair_json({0}) ELSE {0} END"
+# So does PostgreSQL, and also for one NUL or lone surrogate. It cannot cast 1e999. The first pattern keeps escaped
 # backslashes and surrogate pairs.
 _AS_JSON: Final = (
-    r"CASE WHEN strpos({0}, '\u') + strpos({0}, 'NaN') + strpos({0}, 'Infinity') = 0 THEN {0} ELSE "
+    r"CASE WHEN strpos({0}, '\u') + strpos({0}, 'NaN') + strpos({0}, 'Infinity') + strpos({0}, '1e999') = 0 "
+    r"THEN {0} ELSE "
     r"regexp_replace(regexp_replace({0}, '(\\\\|\\ud[89ab]..\\ud[c-f]..)|\\u(?:0000|d[89a-f]..)', '\1', 'g'), "
-    r"'([:,[] ?)(?:NaN|-?Infinity)(?=[],}}])', '\1null', 'g') END::json"
+    r"'([:,[] ?)(?:NaN|-?Infinity|-?1e999)(?=[],}}])', '\1null', 'g') END::json"
 )
 
 
@@ -152,7 +156,8 @@ def json_members(column: ColumnElement[Any]) -> TableValuedAlias:
 def _compile_json(element: FunctionElement[Any], compiler: SQLCompiler, **_options: Any) -> str:
     column, *path = map(compiler.process, element.clauses)
     if compiler.dialect.name == "sqlite":
-        return f"json_extract({column}, '$.{'.'.join(path)}')" if path else f"json_each({column})"
+        document = _AS_SQLITE_JSON.format(column)
+        return f"json_extract({document}, '$.{'.'.join(path)}')" if path else f"json_each({document})"
     document = _AS_JSON.format(column)
     return f"({document} #>> '{{{','.join(path)}}}')" if path else f"json_each_text({document})"
 

@@ -1,18 +1,23 @@
 """The contract of a store, on SQLite and on PostgreSQL."""
 
 import hashlib
+import json
 import math
+import sqlite3
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 
 import pytest
+from foedus.client_sdk.storage.database import open_outbox_database
 from foedus.core.clock import ManualClock
-from foedus.errors import NotFound, RunStateError, StoreError
+from foedus.errors import ConfigError, NotFound, RunStateError, StoreError
+from foedus.privacy.lineage import UNPROTECTED, Lineage, read_lineage
 from foedus.privacy.secrets import new_token, token_hash
 from foedus.protos.messages import Phase, Work
 from foedus.server.services.summaries import read_audit_page
+from foedus.server.storage import audit_log
 from foedus.server.storage.audit_log import append_event, verify_audit_log
-from foedus.server.storage.database import Store, matching
+from foedus.server.storage.database import Store, json_value, matching
 from foedus.server.storage.database.schema import EVENTS, METADATA, ROUNDS
 from foedus.server.storage.database.transfer import copy_tables, read_rows
 from foedus.server.storage.participations import ParticipationRecords
@@ -23,7 +28,7 @@ from foedus.server.storage.rounds import RoundRecords
 from foedus.server.storage.runs import RunRecords
 from loopback import plan
 from old_schemas import create_old_schema
-from sqlalchemy import select
+from sqlalchemy import Double, cast, select
 
 SHA = "ab" * 32
 BACK_ENDS = ["sqlite", "postgres"]
@@ -52,6 +57,47 @@ def open_rounds(store, *numbers):
     for number in numbers:
         rounds.open(run, number, available=[], cohort=[], target=1, quorum=1, protection="none", **bases)
     return run, rounds
+
+
+UNUSUAL = {
+    "run": 'NaN \\" Infinity\\',
+    "actor": "operator:NaN",
+    "epsilon": math.inf,
+    "scores": [-math.inf, math.nan, 1.5],
+}
+
+
+def test_the_audit_log_holds_only_valid_json(store):
+    log(store, "run_deleted", **UNUSUAL)
+    ((text,),) = store.query(select(EVENTS.c.fields))
+    assert json.loads(text, parse_constant=pytest.fail) == UNUSUAL | {"scores": [-math.inf, None, 1.5]}
+    ((epsilon,),) = store.query(select(cast(json_value(EVENTS.c.fields, "epsilon"), Double)))
+    assert epsilon in (math.inf, None)
+
+
+def test_an_entry_with_infinity_can_be_queried_and_keeps_its_digest(store, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr(audit_log, "dump_json", json.dumps)
+        log(store, "run_deleted", **UNUSUAL)
+    log(store, "run_created", run="next")
+    found = store.query(select(json_value(EVENTS.c.fields, "run"), EVENTS.c.fields).order_by(EVENTS.c.seq))
+    assert [run for run, _ in found] == [UNUSUAL["run"], "next"]
+    assert '"epsilon":Infinity' in found[0][1]
+    assert verify_audit_log(store)[0] == 2
+
+
+def test_the_lineage_of_an_unprotected_run_is_valid_json():
+    lineage = Lineage().extend("run", {"a": UNPROTECTED}, None)
+    json.loads(lineage.to_json(), parse_constant=pytest.fail)
+    assert read_lineage(lineage.to_json()) == lineage
+
+
+@pytest.mark.parametrize("open_database", [Store, open_outbox_database])
+def test_an_old_sqlite_is_refused_before_anything_is_written(tmp_path, monkeypatch, open_database):
+    monkeypatch.setattr(sqlite3, "sqlite_version_info", (3, 36, 0))
+    with pytest.raises(ConfigError, match=r"needs SQLite 3\.37"):
+        open_database(tmp_path / "state.db")
+    assert not list(tmp_path.iterdir())
 
 
 def test_values_keep_their_type_and_precision(store):

@@ -14,12 +14,11 @@ import pytest
 from foedus.errors import ConfigError, DatabaseInUse, DatabaseUnavailable, StoreError
 from foedus.server.config import ServerConfig, ServerHome
 from foedus.server.storage.audit_log import append_event, verify_audit_log
-from foedus.server.storage.database import Store, json_value, open_store
+from foedus.server.storage.database import Store, open_store
 from foedus.server.storage.database.postgres import PostgresBackend
 from foedus.server.storage.database.postgres_connection import connect
-from foedus.server.storage.database.schema import EVENTS, VERSION
+from foedus.server.storage.database.schema import VERSION
 from services import Postgres, reserve_port
-from sqlalchemy import select
 
 SECRET = "7f3a"  # a part of every password in this module
 
@@ -100,13 +99,6 @@ def test_an_error_does_not_quote_a_row(postgres_store, caplog):
         fail()
     assert SECRET not in "".join(traceback.format_exception(caught.value))
     assert not caplog.records
-
-
-def test_json_queries_tolerate_non_finite_numbers(postgres_store):
-    with postgres_store.transaction("logging") as db:
-        append_event(db, 0.0, "a", {"run": "NaN", "scores": [float("nan"), float("inf")], "x": -float("inf")})
-    (row,) = postgres_store.query(select(json_value(EVENTS.c.fields, "run"), json_value(EVENTS.c.fields, "x")))
-    assert tuple(row) == ("NaN", None)
 
 
 def test_a_transaction_without_reads_takes_one_round_trip(postgres_store, tmp_path):
