@@ -5,11 +5,13 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager, closing, suppress
+from http import HTTPStatus
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, ip_address
 from typing import Final
 from urllib.parse import urlsplit
 
 from websockets.asyncio.server import Server, ServerConnection, serve
+from websockets.http11 import Request, Response
 
 from ...protos.address import split_address
 from ...server.hosting.standby.preflight import describe_busy_port
@@ -49,7 +51,8 @@ async def open_relay(
                 del origins[peer]
 
     async def start() -> Server:
-        return await serve(accept, *split_address(listen), ping_interval=None, server_header=None, **OPTIONS)
+        options = OPTIONS | {"process_request": _answer_health_check, "ping_interval": None, "server_header": None}
+        return await serve(accept, *split_address(listen), **options)
 
     async def stop() -> None:
         server.close(close_connections=False)  # gRPC has closed its ends, so they deliver their last bytes and close
@@ -69,17 +72,22 @@ async def open_relay(
 
 
 def find_caller(peer: str, forwarded: Sequence[str], ingress: Networks) -> IPv4Address | IPv6Address:
-    """Return the last address in ``X-Forwarded-For`` if the peer is the ingress, and otherwise the peer.
+    """Follow ``X-Forwarded-For`` back from the peer, and return the first address that is not in ``ingress``.
 
-    The ingress appends the address that it sees. The caller can write anything before it.
+    Each hop appends the address that it sees. The caller can write anything before its own.
     """
-    address = _parse_address(peer)
-    if forwarded and any(address in network for network in ingress):
-        last = forwarded[-1].rpartition(",")[2].strip()
-        with suppress(ValueError):
+    address, entries = _parse_address(peer), ",".join(forwarded).split(",")
+    with suppress(ValueError):
+        while entries and any(address in network for network in ingress):
+            last = entries.pop().strip()
             has_port = last.startswith("[") or last.count(":") == 1
-            return _parse_address(urlsplit(f"//{last}").hostname or "" if has_port else last)
+            address = _parse_address(urlsplit(f"//{last}").hostname or "" if has_port else last)
     return address
+
+
+def _answer_health_check(connection: ServerConnection, request: Request) -> Response | None:
+    """Answer a plain request with 200. A WebSocket request that has lost its ``Upgrade`` header still gets 426."""
+    return None if "Sec-WebSocket-Key" in request.headers else connection.respond(HTTPStatus.OK, "ok\n")
 
 
 def _parse_address(text: str) -> IPv4Address | IPv6Address:

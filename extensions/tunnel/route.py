@@ -11,6 +11,7 @@ import ssl
 from dataclasses import dataclass
 from functools import cache
 from http import HTTPStatus
+from ipaddress import ip_address, ip_network
 from typing import Final, Literal
 from urllib.request import getproxies, proxy_bypass
 
@@ -86,8 +87,20 @@ def _load_authorities(_paths: ssl.DefaultVerifyPaths) -> ssl.SSLContext:
 
 def _find_proxy(address: str) -> str | None:
     host, port = get_host_and_port(address)
-    proxy = None if proxy_bypass(f"{host}:{port}") else getproxies().get("https")
+    proxies = getproxies()
+    is_exempt = proxy_bypass(f"{host}:{port}") or any(
+        _is_in_range(host, one) for one in proxies.get("no", "").split(",")
+    )
+    proxy = None if is_exempt else proxies.get("https")
     return f"http://{proxy}" if proxy and "://" not in proxy else proxy  # as curl and pip read it
+
+
+def _is_in_range(host: str, entry: str) -> bool:
+    """Return whether an entry of ``no_proxy`` is a CIDR range with this host. ``proxy_bypass`` compares only names."""
+    try:
+        return ip_address(host) in ip_network(entry.strip(), strict=False)
+    except ValueError:
+        return False
 
 
 def _name_proxy(url: str | None) -> str:

@@ -53,6 +53,18 @@ async def test_a_request_cannot_choose_the_target_or_its_origin():
             other.accept()
 
 
+@pytest.mark.parametrize(
+    ("headers", "status"), [("", b"200"), ("Sec-WebSocket-Key: AAAAAAAAAAAAAAAAAAAAAA==\r\n", b"426")]
+)
+async def test_a_health_check_passes_but_a_websocket_without_upgrade_does_not(headers, status):
+    async with open_ends() as (websocket, _, _, origins):
+        reader, writer = await asyncio.open_connection(*websocket.remote_address)
+        writer.write(f"GET / HTTP/1.1\r\nHost: 127.0.0.1\r\n{headers}\r\n".encode())
+        assert (await reader.read()).split()[1] == status
+        assert len(origins) == 1
+        writer.close()
+
+
 async def test_the_last_bytes_arrive_before_the_connection_closes():
     async with open_ends() as (websocket, _, writer, _):
         writer.write(CHUNK * 40)
