@@ -121,8 +121,7 @@ class LocalFederation:
         )
         make_roster_key(self.roster_key)
         settings = {"web": f"127.0.0.1:{self.web_port}", **self.settings}
-        with home.config.open("a") as file:
-            file.write(_format_toml(settings))
+        home.config.write_text(_format_toml(read_toml(home.config) | settings))
 
     def __exit__(
         self, _kind: type[BaseException] | None, _error: BaseException | None, _trace: TracebackType | None

@@ -28,6 +28,8 @@ from ..storage.registry import Registry
 
 AUTHORITY_SECONDS = 20 * 365 * DAY_SECONDS  # lifetime of the root certificate
 OPERATOR = "operator"
+DEFAULT_PORT = 8443
+MOVABLE_PORTS = range(1024, 65532)  # the next four ports exist, and need no privilege
 
 
 def initialise(
@@ -83,7 +85,7 @@ def initialise(
 def _choose_listen(address: str) -> str:
     _, port = get_host_and_port(address)
     if is_tunnelled(address):
-        return "127.0.0.1:8443"  # only the relay connects to it
+        return f"127.0.0.1:{DEFAULT_PORT}"  # only the relay connects to it
     return address if is_loopback(address) else f"0.0.0.0:{port}"
 
 
@@ -168,13 +170,17 @@ def _format_config(config: ServerConfig) -> str:
         lines.append(f"{key} = {json.dumps(getattr(config, key))}\n")
     if config.other_addresses:
         lines.append(f"other_addresses = {json.dumps(config.other_addresses)}\n")
+    # The other ports move with ``listen``, so that several servers can share a machine.
+    _, port = split_address(config.listen)
+    port = port if port in MOVABLE_PORTS else DEFAULT_PORT
+    prefix = "# " if port == DEFAULT_PORT else ""
     if config.relay_address:
-        lines.append(f"# tunnel_listen = {json.dumps(config.relay_address)}  # the ingress forwards WebSockets here\n")
+        lines.append(f'{prefix}tunnel_listen = "127.0.0.1:{port + 4}"  # the ingress forwards WebSockets here\n')
         lines.append('# trusted_ingress = ["127.0.0.1"]   # believe the X-Forwarded-For of these addresses\n')
     for key, url in (("database", config.database), ("storage", config.storage)):
         if url is not None:
             lines.append(f"{key} = {json.dumps(url.get_secret_value(), ensure_ascii=False)}\n")
-    lines.append(f"# web = {json.dumps(config.web)}         # health and metrics, plain HTTP: keep on loopback\n")
+    lines.append(f'{prefix}web = "127.0.0.1:{port + 1}"         # health and metrics, plain HTTP: keep on loopback\n')
     lines.append(
         "# hostnames = []                 # additional DNS names or IP addresses for the server's certificate\n"
     )

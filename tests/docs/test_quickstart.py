@@ -21,6 +21,7 @@ from foedus.client_sdk.studies.overview import review_studies
 from foedus.examples.templates.cli import create_project
 from https_proxies import HttpsIngress, InspectingProxy
 from safetensors.torch import load_file
+from server_settings import configure_server
 from services import reserve_port
 from wheels import build_wheel
 
@@ -191,9 +192,9 @@ def test_the_page_works(stack, reader, monkeypatch, num_sites, killed):
     reader.folder /= "study"
     reader.run("server init")
     settings = reader.folder / "foedus-server" / "server.toml"
-    settings.write_text(settings.read_text() + f'web = "127.0.0.1:{reserve_port()}"\n')
+    configure_server(settings.parent, web=f"127.0.0.1:{reserve_port()}")
     if killed == "ingress":
-        settings.write_text(settings.read_text() + f'tunnel_listen = "{ingress.backend}"\n')
+        configure_server(settings.parent, tunnel_listen=ingress.backend)
     reader.start("server up")
     reader.expect("server up", "server_started")
     reader.run("server invite")

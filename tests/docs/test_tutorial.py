@@ -18,6 +18,7 @@ import pandas as pd
 import pytest
 from browser import find_program, open_page
 from hospital_files import load_patients
+from server_settings import configure_server
 from services import reserve_port
 
 ROOT = Path(__file__).parents[2]
@@ -122,8 +123,7 @@ def test_four_hospitals_get_a_private_model_and_predictions(terminal):
     port, output, joins = reserve_port(), {}, {}
     for line in COMMANDS:
         if line == "foedus server up":  # the page's fixed ports may be taken
-            settings = terminal.folder / "foedus-server" / "server.toml"
-            settings.write_text(settings.read_text() + f'web = "127.0.0.1:{reserve_port()}"\n')
+            configure_server(terminal.folder / "foedus-server", web=f"127.0.0.1:{reserve_port()}")
         if line.endswith("approve heart --home homes/long-beach"):
             assert not list(terminal.folder.glob("homes/*/ledger/ledger"))
         output[line] = terminal.run(line.replace("8443", str(port)))

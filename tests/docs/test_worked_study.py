@@ -15,6 +15,7 @@ import pytest
 import torch
 from manual import DOCS, EXAMPLES, write_page_files
 from safetensors.torch import load_file
+from server_settings import configure_server
 from services import reserve_port
 
 PAGE = (DOCS / "worked-study.md").read_text(encoding="utf-8")
@@ -63,8 +64,7 @@ def test_the_study_gives_a_useful_model(shell, tmp_path):
     serve, enrol, submit, approve, finish = read_blocks("sh")
     create, start = serve.splitlines()
     shell(create)
-    with (tmp_path / "foedus-server" / "server.toml").open("a") as settings:
-        settings.write(f'web = "127.0.0.1:{reserve_port()}"\n')
+    configure_server(tmp_path / "foedus-server", web=f"127.0.0.1:{reserve_port()}")
     shell(start)
     wait_for_event(tmp_path / "server.log", "server_started")
     shell(enrol)

@@ -21,6 +21,7 @@ from foedus.client_sdk.storage.home import SiteHome
 from foedus.examples.templates.cli import create_project
 from foedus.simulations.approvals import Approver
 from readme_commands import run_readme
+from server_settings import configure_server
 from services import reserve_port
 
 pytestmark = [
@@ -213,8 +214,7 @@ def test_a_deployment_by_the_readmes_commands_equals_the_pooled_analysis(tmp_pat
     readme = (tmp_path / "README.md").read_text().replace("HOST:8443", f"127.0.0.1:{reserve_port()}")
     (init, server_up), invite_admin, invite, site_lines, analyse = map(str.splitlines, find_blocks(readme, "console"))
     run(init, tmp_path)
-    with (tmp_path / "foedus-server" / "server.toml").open("a") as settings:
-        settings.write(f'web = "127.0.0.1:{reserve_port()}"\n')
+    configure_server(tmp_path / "foedus-server", web=f"127.0.0.1:{reserve_port()}")
     start(server_up, tmp_path)
     deadline = time.monotonic() + 120
     while run("foedus server status > /dev/null || echo down", tmp_path):

@@ -22,6 +22,7 @@ import pytest
 from foedus.aggregators.compute.kernel_compiled import best_kernel
 from foedus.core.clock import SystemClock
 from foedus.server.commands.init import initialise
+from server_settings import configure_server
 from services import reserve_port
 
 PATIENCE_SECONDS = 30
@@ -59,9 +60,8 @@ class Supervised:
 def supervised(tmp_path: Path) -> Iterator[Supervised]:
     home = tmp_path / "home"
     address, web = f"127.0.0.1:{reserve_port()}", f"127.0.0.1:{reserve_port()}"
-    made = initialise(home, federation="trial", address=address, listen=address, clock=SystemClock())
-    with made.config.open("a") as config:
-        config.write(f'web = "{web}"\n')
+    initialise(home, federation="trial", address=address, listen=address, clock=SystemClock())
+    configure_server(home, web=web)
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
         systemd.bind(str(tmp_path / "notify"))
         systemd.settimeout(1)
