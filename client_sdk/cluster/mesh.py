@@ -17,6 +17,7 @@ from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 
 from ...errors import ConfigError
 from ..config.cluster import ParallelLayout
+from .authentication import authenticate_group
 from .torch_versions import require_supported_layout
 
 AXES = ("rep", "shard", "pp", "tp")
@@ -42,6 +43,8 @@ class Mesh:
         """Return this rank's group among those with these ranks, creating them on first use. Collective."""
         if (key := tuple(map(tuple, rank_lists))) not in self._subgroups:
             self._subgroups[key], _ = dist.new_subgroups_by_enumeration(rank_lists, timeout)  # type: ignore[no-untyped-call]
+            if self._subgroups[key]:  # None on a rank that is in no list
+                authenticate_group(self._subgroups[key])
         return self._subgroups[key]
 
     def rank(self, name: str) -> int:
@@ -80,4 +83,5 @@ def make_mesh(layout: ParallelLayout, device_type: str, timeout_seconds: float |
     for group in devices.get_all_groups():
         if timeout_seconds and hasattr(group, "set_timeout"):  # with torch 2.6, the client notices that steps stall
             group.set_timeout(timedelta(seconds=timeout_seconds))
+        authenticate_group(group)
     return Mesh(layout, devices)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import secrets
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
@@ -15,7 +14,6 @@ from typing import Any, Literal
 from ...algorithms.interface.training_set import TrainingSet
 from ...algorithms.private_training.selection import select_private_training
 from ...core.class_names import choose_run_labels, get_run_labels
-from ...core.files import private_folder, storage_errors, write_private
 from ...core.parameters import current_parameters
 from ...errors import ConfigError
 from ...metrics.layout import CountLayout, Counts
@@ -63,13 +61,13 @@ from .elastic.idle import take_turn
 from .elastic.job_folder import ClusterJob, JobFolder, JobKind, JobResult, LocalJob, job_folder
 from .elastic.pool import RankPool
 from .elastic.scheduler import apply_allocation, detect_allocation
+from .elastic.secret import create_secret, read_secret
 from .jobs.auto_layout import choose_layout
 from .jobs.correction import write_correction
 from .jobs.exact_results import read_metrics, read_sums
 from .jobs.site_task import SiteTask, apply_task_precision, read_device_type
 from .jobs.tuning import read_extras, write_tuning
 from .model.micro_batches import micro_batch_size
-from .state.manifest import KEY_BYTES
 from .state.result_file import read_trained
 
 
@@ -83,7 +81,7 @@ class ClusterTask:
         code_sha256: Digest of the task code.
         base_folder: The site home, against which ``entry`` is resolved.
         parallel: Data-, tensor- and pipeline-parallel degrees, or "auto" to choose them by benchmarking the task.
-        folder: Location of job folders, stack dumps and the checkpoint signing key.
+        folder: Location of job folders, stack dumps and the cluster's secret.
         ranks: The task's ranks, which stay alive between jobs. ``ranks.close()`` ends them early.
         subset: See ``ClusterJob``.
     """
@@ -415,7 +413,10 @@ class ClusterTask:
         self, job: ClusterJob, folder: JobFolder, report: Callable[[int], None], should_stop: Callable[[], bool]
     ) -> JobResult | None:
         local = LocalJob(
-            job=job, entry=self.entry, base_folder=self.base_folder, checkpoint_key=self._load_signing_key()
+            job=job,
+            entry=self.entry,
+            base_folder=self.base_folder,
+            checkpoint_key=read_secret(create_secret(self.folder)).hex(),
         )
         with ExitStack() as stack:
             if job.kind != "rehearse":  # which has its turn already
@@ -478,14 +479,6 @@ class ClusterTask:
         )
         return choice.chosen.layout, choice.chosen.apply(settings)
 
-    def _load_signing_key(self) -> str:
-        """Return the checkpoint signing key as hex, creating it on first use. It is not stored with the checkpoints."""
-        path = private_folder(self.folder) / "checkpoints.key"
-        with storage_errors(f"reading {path}"):
-            if not path.exists():
-                write_private(path, secrets.token_hex(KEY_BYTES))
-            return path.read_text()
-
 
 def _write_round(folder: JobFolder, job: TrainingJob, terms: DpSgdParameters | None) -> dict[str, Any]:
     """Return the fields of a ``ClusterJob`` that describe a round, and write any automatic settings."""
@@ -521,12 +514,15 @@ def make_cluster_task(
         )
     if task.cache_data:  # the ranks read the data in every job, and the privacy checks must see the same
         task = replace(task, cache_data=False)
+    settings, folder = apply_allocation(settings, detect_allocation(os.environ)), SiteHome(base_folder).cluster
+    if settings.needs_other_machines:  # so that it can be copied to them before the first job
+        read_secret(create_secret(folder))
     return ClusterTask(
         task=task,
         entry=entry,
         code_sha256=code_sha256,
         base_folder=base_folder,
         parallel=entry.layout or ParallelLayout(),
-        settings=apply_allocation(settings, detect_allocation(os.environ)),
-        folder=SiteHome(base_folder).cluster,
+        settings=settings,
+        folder=folder,
     )

@@ -159,7 +159,8 @@ def cluster_agent(address: str | None, processes: int | None, home: Path, log_fo
     """Add this machine to a site's training cluster.
 
     Runs jobs for the site client at ADDRESS (HOST:PORT) until SIGTERM. Under Slurm, Kubernetes or Ray, ADDRESS is read
-    from the environment. The home needs a site.toml with the same tasks as the client's, but no key or certificate.
+    from the environment. The home needs a site.toml with the same tasks as the client's, and a copy of its
+    cluster/checkpoints.key. It needs no other key or certificate.
     """
     os.environ.setdefault("TORCH_CPP_LOG_LEVEL", "ERROR")  # torch would print a C++ stack whenever the store closes
 

@@ -123,8 +123,7 @@ class ClusterSettings(Settings):
             always waits for all of them.
         processes_per_machine: Ranks per machine. Defaults to an even share of the layout.
         address: ``host:port`` of the client's rendezvous store, to which other machines connect. Port 0 selects a free
-            port. It is required with ``sbatch``. The store has no authentication, so use the cluster's internal
-            network.
+            port. It is required with ``sbatch``. Only machines with the site's ``cluster/checkpoints.key`` can connect.
         collective_timeout_seconds: Timeout for collectives. When it expires, all ranks dump their stacks and restart.
         grace_seconds: Time that ranks have to checkpoint and exit after SIGTERM.
         idle_seconds: Time for which ranks wait for the next job, keeping the frozen base on their devices. With 0,

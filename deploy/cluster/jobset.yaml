@@ -1,6 +1,6 @@
 # Run a site on Kubernetes: one client pod and three cluster agent pods, with eight GPUs each.
 # Requires JobSet (jobset.sigs.k8s.io) and the Kueue queue in kueue.yaml, which admits all pods or none.
-# Only the client mounts the site home (key, certificate, ledger). Agents need site.toml and the task code.
+# Only the client mounts the site home (key, certificate, ledger). Agents need site.toml, the secret and the task code.
 apiVersion: jobset.x-k8s.io/v1alpha2
 kind: JobSet
 metadata:
@@ -41,16 +41,24 @@ spec:
                 fsGroupChangePolicy: OnRootMismatch
                 seccompProfile: { type: RuntimeDefault }
               automountServiceAccountToken: false
-              # Applying fsGroup gives the group access to every file of a volume, including the keys. Revoke it.
               initContainers:
-                - name: private-home
+                - &secret
+                  name: cluster-secret
                   image: registry.example/foedus:latest
-                  command: [find, /var/lib/foedus, -mindepth, "1", -name, lost+found, -prune, -o, -uid, "10001"]
-                  args: ["!", -type, l, -exec, chmod, go=, "{}", +]
+                  command: [install, -D, -m, "600", /secret/checkpoints.key, /var/lib/foedus/cluster/checkpoints.key]
                   securityContext: &container
                     allowPrivilegeEscalation: false
                     readOnlyRootFilesystem: true
                     capabilities: { drop: [ALL] }
+                  volumeMounts:
+                    - { name: home, mountPath: /var/lib/foedus }
+                    - { name: secret, mountPath: /secret, readOnly: true }
+                # Applying fsGroup gives the group access to every file of a volume, including the keys. Revoke it.
+                - name: private-home
+                  image: registry.example/foedus:latest
+                  command: [find, /var/lib/foedus, -mindepth, "1", -name, lost+found, -prune, -o, -uid, "10001"]
+                  args: ["!", -type, l, -exec, chmod, go=, "{}", +]
+                  securityContext: *container
                   volumeMounts:
                     - { name: home, mountPath: /var/lib/foedus }
               containers:
@@ -72,6 +80,7 @@ spec:
                     - { name: shared-memory, mountPath: /dev/shm }
               volumes:
                 - { name: home, persistentVolumeClaim: { claimName: st-anna-home } }
+                - { name: secret, secret: { secretName: st-anna-cluster } }
                 - { name: checkpoints, persistentVolumeClaim: { claimName: st-anna-checkpoints } }
                 - { name: scratch, emptyDir: {} }
                 - { name: shared-memory, emptyDir: { medium: Memory, sizeLimit: 32Gi } }
@@ -95,6 +104,7 @@ spec:
               terminationGracePeriodSeconds: 60
               securityContext: *pod
               automountServiceAccountToken: false
+              initContainers: [*secret]
               containers:
                 - name: agent
                   image: registry.example/foedus:latest
@@ -110,12 +120,13 @@ spec:
                     - { name: shared-memory, mountPath: /dev/shm }
               volumes:
                 - { name: home, emptyDir: {} }
+                - { name: secret, secret: { secretName: st-anna-cluster } }
                 - { name: site, configMap: { name: st-anna-site } }
                 - { name: checkpoints, persistentVolumeClaim: { claimName: st-anna-checkpoints } } # ReadWriteMany
                 - { name: scratch, emptyDir: {} }
                 - { name: shared-memory, emptyDir: { medium: Memory, sizeLimit: 32Gi } }
 ---
-# The rendezvous store and the ranks are unauthenticated, so allow ingress only from this site's pods.
+# Anyone who reaches the ranks' ports can interrupt training, so allow ingress only from this site's pods.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:

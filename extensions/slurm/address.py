@@ -17,7 +17,7 @@ def choose_address(settings: ClusterSettings) -> str:
     """Return ``host:port`` for the store.
 
     If the site runs in a Slurm job and its node's name resolves to loopback, the address on the route to the other
-    nodes replaces that name. The store has no authentication, so it never listens on all interfaces.
+    nodes replaces that name. The store never listens on all interfaces.
     """
     address = settings.address
     if settings.sbatch is not None or address == LOCAL_ADDRESS or "SLURM_JOB_NODELIST" not in os.environ:

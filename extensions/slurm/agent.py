@@ -18,10 +18,10 @@ from pathlib import Path
 from ...client_sdk.cluster.elastic.control import ControlStore, Launch
 from ...client_sdk.cluster.elastic.job_folder import JobFolder
 from ...client_sdk.cluster.elastic.machine import follow_launches
-from ...client_sdk.cluster.elastic.store import STORE_LOST, is_open, join_store
+from ...client_sdk.cluster.elastic.secret import SECRET_FILE
+from ...client_sdk.cluster.elastic.store import STORE_LOST, RemoteStore, is_open
 from ...client_sdk.cluster.elastic.torchrun import RankSetup, Torchrun
 from ...client_sdk.config.devices.visibility import avoid_missing_compiler
-from ...client_sdk.storage.home import SiteHome
 from ...core import logs
 
 log = logging.getLogger("foedus.extensions.slurm.agent")  # this module runs as __main__
@@ -34,15 +34,15 @@ def serve_session(address: str, allocation: Path, command: Sequence[str]) -> Non
     leaving = threading.Event()
     signal.signal(signal.SIGTERM, lambda *_: leaving.set())
     signal.alarm(SILENCE_SECONDS)
-    session, store = allocation.parent, join_store(address)
-    first = JobFolder(session).job()
-    dumps = SiteHome(first.base_folder).cluster / "dumps"
-    torchrun = Torchrun(allocation / secrets.token_hex(8), dumps, command, shared=allocation)
+    session, _, cluster, *_ = allocation.parents
+    store, first = RemoteStore(address, cluster / SECRET_FILE), JobFolder(session).job()
+    torchrun = Torchrun(allocation / secrets.token_hex(8), cluster / "dumps", command)
 
     def set_up(launch: Launch) -> RankSetup:
         return RankSetup(
             launch=launch,
             store=address,
+            secret_file=cluster / SECRET_FILE,
             entry=first.entry,
             base_folder=first.base_folder,
             session=session,

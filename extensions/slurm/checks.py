@@ -59,7 +59,7 @@ def _validate_address(address: str) -> None:
     )
     if address == LOCAL_ADDRESS:
         raise ConfigError(
-            "cluster.sbatch needs cluster.address, at which the site listens for its nodes without authentication",
+            "cluster.sbatch needs cluster.address, at which the site listens for its nodes",
             hint=hint,
         )
     host = address.rpartition(":")[0]

@@ -13,8 +13,10 @@ from typing import Any
 
 import yaml
 from foedus.client_sdk.cluster.elastic.scheduler import PORT, detect_allocation
+from foedus.client_sdk.cluster.elastic.secret import SECRET_FILE, read_secret
 from foedus.client_sdk.config.cluster import ClusterSettings
 from foedus.client_sdk.diagnostics.doctor import check_key
+from foedus.client_sdk.storage.home import SiteHome
 from loopback import loopback
 from real_sites import enrolled
 
@@ -60,13 +62,15 @@ def test_pods_have_time_to_save_and_no_more_rights_than_they_need() -> None:
             assert container["securityContext"]["readOnlyRootFilesystem"] is True
             assert container["securityContext"]["allowPrivilegeEscalation"] is False
             assert container["securityContext"]["capabilities"] == {"drop": ["ALL"]}
-        mounted = {mount["name"] for mount in pod["containers"][0]["volumeMounts"]}
+        mounted = {
+            mount["name"] for one in (*pod["initContainers"], *pod["containers"]) for mount in one["volumeMounts"]
+        }
         assert mounted == {volume["name"] for volume in pod["volumes"]}
 
 
 async def test_keys_are_private_after_each_mount(tmp_path: Path) -> None:
     pod = pods()["client"]["template"]["spec"]
-    (init,), (client,) = pod["initContainers"], pod["containers"]
+    (_, init), (client,) = pod["initContainers"], pod["containers"]
     (mount,) = init["volumeMounts"]
     assert mount in client["volumeMounts"]
     assert mount["mountPath"] == client["args"][-1]
@@ -85,6 +89,18 @@ async def test_keys_are_private_after_each_mount(tmp_path: Path) -> None:
         assert check_key(home.signing_key).ok
         assert not [path for path in state if path.stat().st_mode & 0o077]
         assert home.path.stat().st_mode & 0o2770 == 0o2770, "the root of the volume must match fsGroup"
+
+
+def test_every_pod_gets_the_same_secret(tmp_path: Path) -> None:
+    (tmp_path / "secret").mkdir()
+    (tmp_path / "secret" / SECRET_FILE).write_text("ab" * 32 + "\n")
+    for name, spec in pods().items():
+        pod = spec["template"]["spec"]
+        home, init = pod["containers"][0]["args"][-1], pod["initContainers"][0]
+        assert {"name": "secret", "secret": {"secretName": "st-anna-cluster"}} in pod["volumes"]
+        command = [word.replace(home, name).removeprefix("/") for word in init["command"]]
+        subprocess.run(command, cwd=tmp_path, check=True)
+        assert read_secret(SiteHome(tmp_path / name).cluster / SECRET_FILE) == b"\xab" * 32
 
 
 def test_agents_have_no_credentials_and_share_the_checkpoints() -> None:

@@ -850,12 +850,20 @@ MUTATIONS = {
     "endless-queue": Mutation(
         "QueueWait.extend", "test_run_that_needs_a_site_that_stays_queued_fails", "not self.is_over", "True"
     ),
-    "rendezvous-on-the-network": Mutation(
-        "Torchrun.start",
-        "test_ranks_are_children_of_torchrun_and_nothing_listens_beyond_loopback",
-        "self._shared is not None",
-        "False",
+    "store-serves-anyone": Mutation(
+        "secret.make_tls_context",
+        "test_the_store_serves_only_callers_with_the_secret",
+        "CERT_REQUIRED",
+        "CERT_OPTIONAL",
     ),
+    "ranks-unpickle-anything": Mutation("protect_ranks", "test_ranks_refuse_a_peer_without_their_key"),
+    "pickle-tag-unchecked": Mutation(
+        "_EncryptedPickle.load",
+        "test_a_rank_unpickles_only_what_was_encrypted_with_its_key",
+        "decryptor.finalize_with_tag(",
+        "len(",
+    ),
+    "group-not-authenticated": Mutation("authenticate_group", "test_ranks_refuse_a_peer_without_their_key"),
     "lingering-ranks": Mutation("end_idle_ranks", "test_ranks_run_jobs_until_they_are_ended"),
     "assignment-not-derived": Mutation(
         "terms.find_excess", "test_every_field_of_an_assignment_is_bound_or_listed", "if differences:", "if False:"

@@ -16,7 +16,7 @@ from ...config.cluster import ParallelLayout
 
 S = TypeVar("S", bound=Settings)
 
-# "leave": a machine asks the ranks to save a checkpoint and end. "left": they have. "dump": write the stacks.
+# "leave": a machine leaves or joins, so the ranks save a checkpoint and end. "left": they have. "dump": write stacks.
 LaunchEvent = Literal["leave", "left", "dump"]
 # "save": save a checkpoint and leave the job. "finish": return the steps so far. "done": all ranks have left it.
 JobEvent = Literal["save", "finish", "done"]
@@ -28,7 +28,6 @@ class Launch(Settings):
     Attributes:
         number: Position among the launches of a session, from 1.
         processes: Ranks of a machine that has no number of its own.
-        last_call_seconds: Time to wait for the other machines once ``min_machines`` are present.
     """
 
     number: int
@@ -36,11 +35,19 @@ class Launch(Settings):
     code_sha256: str
     layout: ParallelLayout
     machines: int
-    min_machines: int
     processes: int
-    last_call_seconds: int
     collective_timeout_seconds: float
     grace_seconds: float
+
+
+class Members(Settings):
+    """The machines of a launch, as the client has chosen them.
+
+    Attributes:
+        ranks: The number of ranks by the machine's place. The client's machine has place 0.
+    """
+
+    ranks: dict[int, int]
 
 
 class World(Settings):
@@ -76,13 +83,9 @@ class RankFailure(Settings):
 
 @dataclass(slots=True)
 class ControlStore:
-    """A connection to the store. A blocking call stalls it, so each thread needs its own."""
+    """The keys of the store. No method waits for one."""
 
     store: Store
-
-    def disconnect(self) -> None:
-        """Drop the connection even if a traceback references this object. The store closes with its last connection."""
-        del self.store
 
     def group_store(self, launch: int) -> Store:
         """Return the store of a launch's process group."""
@@ -98,6 +101,20 @@ class ControlStore:
     def admit(self, launch: int) -> int:
         """Return this machine's place among those that have offered themselves to the client, from 1."""
         return self.store.add(f"machines/{launch}", 1)
+
+    def offer_ranks(self, launch: int, place: int, count: int) -> None:
+        self.store.set(f"ranks/{launch}/{place}", str(count))
+
+    def list_offers(self, launch: int) -> dict[int, int]:
+        """Return the number of ranks that each machine has started so far, by its place."""
+        places = range(self.store.add(f"machines/{launch}", 0) + 1)
+        return {place: int(count) for place in places if (count := self._read_text(f"ranks/{launch}/{place}"))}
+
+    def publish_members(self, launch: int, members: Members) -> None:
+        self.store.set(f"members/{launch}", members.model_dump_json())
+
+    def read_members(self, launch: int) -> Members | None:
+        return self._read(f"members/{launch}", Members)
 
     def send_heartbeat(self, launch: int, place: int) -> None:
         self.store.add(f"heartbeats/{launch}/{place}", 1)
@@ -144,7 +161,7 @@ class ControlStore:
 
     def _read(self, key: str, kind: type[S]) -> S | None:
         text = self._read_text(key)
-        return validate_json(kind, text, f"key {key} of the cluster's TCPStore") if text else None
+        return validate_json(kind, text, f"key {key} of the cluster's store") if text else None
 
     def _read_text(self, key: str) -> str:
         return self.store.get(key).decode() if self.store.check([key]) else ""  # get would wait for the key

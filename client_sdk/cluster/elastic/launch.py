@@ -11,12 +11,14 @@ from pathlib import Path
 
 from ....core import extensions
 from ....core.logs import log_event
-from .control import ControlStore, Launch, RankFailure
+from .control import ControlStore, Launch, Members, RankFailure
 from .idle import IdleLock, end_idle_ranks
 from .job_folder import ClusterJob, JobFolder, JobResult, LocalJob, job_folder
 from .restarts import RANK_LOST, RestartBudget, SilenceDetector, StallDetector
-from .store import host_store
+from .secret import create_secret
+from .store import StoreServer
 from .torchrun import RANK_COMMAND, RankSetup, Torchrun
+from .world import has_enough_machines
 
 log = logging.getLogger(__name__)
 
@@ -59,20 +61,21 @@ class ClusterSession:
         self._launch = 0  # the number of the current one, if any
         self._is_idle = self._has_world = False
         self._last_call_seconds, self._silence = JOIN_SECONDS, SilenceDetector()
+        self._last_call = math.inf  # when the current launch stops waiting for further machines
         end_idle_ranks(jobs)  # they may hold the GPUs and the address
         with ExitStack() as resources:
             self._folder = folder = resources.enter_context(job_folder(jobs))
             self.idle_lock = IdleLock(folder.path)
             resources.callback(self.idle_lock.close)
-            store, self._address = host_store(extensions.slurm.choose_address(settings), should_stop)
-            self._control = control = ControlStore(store)
-            del store  # only the connection may keep the store open
-            resources.callback(control.disconnect)
+            self._secret_file = create_secret(jobs.parent).absolute()
+            server = StoreServer(extensions.slurm.choose_address(settings), self._secret_file, should_stop)
+            resources.callback(server.close)
+            self._control, self._address = ControlStore(server.store), server.address
             self._request: extensions.slurm.SlurmRequest | None = None
             if settings.sbatch is not None:
                 self._request = extensions.slurm.SlurmRequest(jobs.parent, folder.path, self._address, command)
                 resources.callback(self._request.release)
-            self._torchrun = Torchrun(folder.path, dumps, command, folder.path if settings.machines == 1 else None)
+            self._torchrun = Torchrun(folder.path, dumps, command)
             resources.callback(self._end_launch)
             self._resources = resources.pop_all()
 
@@ -152,7 +155,7 @@ class ClusterSession:
         self._resources.close()
 
     def _begin_launch(self, job: ClusterJob) -> None:
-        settings, self._silence = job.settings, SilenceDetector()
+        settings, self._silence, self._last_call = job.settings, SilenceDetector(), math.inf
         self._launch = self._num_launches = self._num_launches + 1
         launch = Launch(
             number=self._launch,
@@ -160,17 +163,32 @@ class ClusterSession:
             code_sha256=job.code_sha256,
             layout=job.layout,
             machines=settings.machines,
-            min_machines=settings.machines if self._request else settings.min_machines,
             processes=settings.processes_per_machine or math.ceil(job.layout.num_ranks / settings.machines),
-            last_call_seconds=self._last_call_seconds,
             collective_timeout_seconds=settings.collective_timeout_seconds,
             grace_seconds=settings.grace_seconds,
         )
         self._control.publish_launch(launch)
         if self._request is None:
             entry, home, session = self._first.entry, self._first.base_folder, self._folder.path.absolute()
-            setup = RankSetup(launch=launch, store=self._address, entry=entry, base_folder=home, session=session)
-            self._torchrun.start(setup, launch.processes)
+            setup = RankSetup(
+                launch=launch,
+                store=self._address,
+                secret_file=self._secret_file,
+                entry=entry,
+                base_folder=home,
+                session=session,
+            )
+            self._control.offer_ranks(launch.number, 0, self._torchrun.start(setup, launch.processes))
+
+    def _choose_members(self, job: ClusterJob, now: float) -> None:
+        """Let the ranks start once all machines are present, or enough of them have waited for the others."""
+        if self._control.read_members(self._launch):
+            return
+        offers, settings = self._control.list_offers(self._launch), job.settings
+        if self._request is None and has_enough_machines(job.layout, offers, settings.min_machines):
+            self._last_call = min(self._last_call, now + self._last_call_seconds)
+        if len(offers) >= settings.machines or now >= self._last_call:
+            self._control.publish_members(self._launch, Members(ranks=offers))
 
     def _end_launch(self, *, dump: bool = False) -> None:
         if dump:
@@ -185,6 +203,7 @@ class ClusterSession:
         stall = StallDetector(job.settings.collective_timeout_seconds, began)
         while True:
             now = time.monotonic()
+            self._choose_members(job, now)
             if not self._has_world and (world := control.read_world(self._launch)):
                 self._has_world = True
                 log_event(log, "ranks_started", task=job.task, launch=self._launch, **world.model_dump())
@@ -198,7 +217,10 @@ class ClusterSession:
             if self._request is not None:
                 self._request.follow(job, is_working=self._is_working(job, stall))
             elif not (self._has_world or has_warned) and job.settings.machines > 1 and now - began > JOIN_SECONDS:
-                has_warned, hint = True, "start cluster-agent on the other machines, or choose a smaller layout"
+                has_warned, hint = (
+                    True,
+                    "start cluster-agent on the other machines and see its log, or choose a smaller layout",
+                )
                 log_event(log, "waiting_for_machines", logging.WARNING, task=job.task, hint=hint)
             try:
                 stopped = poll_stop()

@@ -6,8 +6,9 @@ import logging
 import math
 import time
 from collections.abc import Callable, Sequence
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import dataclass
+from pathlib import Path
 
 import torch
 
@@ -20,7 +21,8 @@ from ...tasks.entry import require_code
 from .control import ControlStore, Launch
 from .job_folder import job_folder
 from .restarts import RANK_LOST
-from .store import STORE_LOST, is_open, join_store
+from .secret import SECRET_FILE
+from .store import STORE_LOST, RemoteStore, is_open
 from .torchrun import RANK_COMMAND, RankSetup, Torchrun
 
 log = logging.getLogger(__name__)
@@ -52,7 +54,10 @@ def follow_launches(
                 if (current := launch) and not is_leaving and (setup := set_up(current)):
                     place = control.admit(current.number)
                     if place + (setup.session is None) <= current.machines:  # the client's machine needs a place
-                        torchrun.start(setup, processes or current.processes)
+                        count = torchrun.start(
+                            setup.model_copy(update={"place": place}), processes or current.processes
+                        )
+                        control.offer_ranks(current.number, place, count)
                         log_event(log, "job_joined", task=current.task, launch=current.number)
                     else:
                         log_event(log, "machine_not_needed", task=current.task, hint="see cluster.machines")
@@ -77,7 +82,7 @@ class SiteMachine:
 
     Attributes:
         address: ``host:port`` of the client's store (its ``cluster.address``).
-        home: A shared or copied site home with the same tasks and task code as the client's.
+        home: A shared or copied site home with the same tasks, task code and cluster secret as the client's.
         processes: Maximum number of ranks on this machine.
         leaving: Returns True to drain the machine and stop serving.
         command: Command line of a rank.
@@ -93,11 +98,28 @@ class SiteMachine:
         """Take part in launches until ``leaving`` returns True, reconnecting whenever the client restarts."""
         while not self.leaving():
             log_event(log, "waiting_for_client", address=self.address)
-            while not (is_open(self.address) or self.leaving()):
-                time.sleep(CONNECT_SECONDS)
-            if not self.leaving():
-                with suppress(STORE_LOST):
-                    self._serve_session(ControlStore(join_store(self.address)))
+            if store := self._connect():
+                with suppress(STORE_LOST), closing(store):
+                    self._serve_session(ControlStore(store))
+
+    @property
+    def secret_file(self) -> Path:
+        return self.home.cluster.absolute() / SECRET_FILE
+
+    def _connect(self) -> RemoteStore | None:
+        """Wait for the client's store. A wrong secret does not end the wait, since anyone may hold the port."""
+        reported = ""
+        while not self.leaving():
+            if is_open(self.address):  # in a shared home, the secret exists by then
+                try:
+                    with suppress(STORE_LOST):
+                        return RemoteStore(self.address, self.secret_file)
+                except ConfigError as error:
+                    if reported != str(error):
+                        log_event(log, "job_refused", logging.ERROR, error, address=self.address)
+                    reported = str(error)
+            time.sleep(CONNECT_SECONDS)
+        return None
 
     def _serve_session(self, control: ControlStore) -> None:
         with job_folder(self.home.cluster / "jobs") as folder:
@@ -116,4 +138,6 @@ class SiteMachine:
         except ConfigError as error:
             log_event(log, "job_refused", logging.ERROR, error, task=launch.task)
             return None
-        return RankSetup(launch=launch, store=self.address, entry=entry, base_folder=self.home.path)
+        return RankSetup(
+            launch=launch, store=self.address, secret_file=self.secret_file, entry=entry, base_folder=self.home.path
+        )

@@ -1,66 +1,160 @@
-"""Host or connect to the ``TCPStore`` used for control messages and rendezvous."""
+"""The store for control messages and for the addresses of the ranks, served over mutual TLS.
+
+torch's ``TCPStore`` serves anyone who can reach it. Here, a request is a line of JSON with the name of a method and its
+arguments, and the reply is a line with the result. Bytes travel as Latin-1 text. No request blocks.
+"""
 
 from __future__ import annotations
 
+import json
 import socket
+import ssl
+import threading
 import time
-from collections.abc import Callable
-from contextlib import closing
+from collections.abc import Callable, Sequence
+from contextlib import suppress
 from datetime import timedelta
+from pathlib import Path
 from typing import Any
 
-from torch.distributed import DistError, TCPStore  # type: ignore[attr-defined]
+from torch.distributed import DistError, DistNetworkError, DistStoreError, HashStore, Store  # type: ignore[attr-defined]
 
 from ....errors import ConfigError
 from ...task import never_stop
-from ..torch_versions import TORCH_VERSION
+from .secret import COPY_SECRET, make_tls_context, read_secret
 
-STORE_SECONDS = 20.0  # timeout of store operations
+HANDSHAKE_SECONDS = 20.0
 OPEN_SECONDS = 2.0  # connection timeout of ``is_open``
 RESOLVE_SECONDS = 60.0  # a new pod's DNS record can take 30 seconds to appear
 RESOLVE_POLL_SECONDS = 0.5
+POLL_SECONDS = 0.02
 BACKLOG = 1024
 MAX_PORT = 65535
 
 STORE_LOST = DistError  # raised by every store operation once the hosting client has exited
 
 
-def host_store(address: str, should_stop: Callable[[], bool] = never_stop) -> tuple[TCPStore, str]:
-    """Host the store at ``host:port`` and return it with its actual address. Port 0 selects a free port.
+class StoreServer:
+    """Serves a store at ``host:port`` to those who have the secret in ``secret_file``. Port 0 selects a free port.
 
-    The socket is bound here because torch would listen on all interfaces. The store closes with its last reference.
     A name that does not resolve is retried for ``RESOLVE_SECONDS``, or until ``should_stop`` returns True.
 
+    Attributes:
+        store: The store, for use in this process.
+        address: The actual ``host:port``.
+
     Raises:
-        ConfigError: If the address cannot be bound.
+        ConfigError: If the address cannot be bound, or the secret cannot be read.
     """
-    host, port = _split(address)
-    try:
-        family, kind, protocol, _, sockaddr = _resolve(host, port, should_stop)
-        with closing(socket.socket(family, kind, protocol)) as listener:
-            listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            listener.bind(sockaddr)
-            listener.listen(BACKLOG)
-            bound_port = int(listener.getsockname()[1])
-            store = TCPStore(
-                str(sockaddr[0]),
-                bound_port,
-                is_master=True,
-                wait_for_workers=False,
-                timeout=timedelta(seconds=STORE_SECONDS),
-                master_listen_fd=listener.detach(),
-                use_libuv=TORCH_VERSION >= (2, 9),  # earlier, it may refuse a bound socket
-            )
-    except OSError as error:
-        raise ConfigError(
-            f"the cluster's rendezvous store cannot listen at {address}: {error.strerror or error}",
-            hint="set cluster.address to a name or address of this machine and a free port",
-        ) from None
-    return store, f"{address.rpartition(':')[0]}:{bound_port}"
+
+    def __init__(self, address: str, secret_file: Path, should_stop: Callable[[], bool] = never_stop) -> None:
+        self._context = make_tls_context(read_secret(secret_file), is_server=True)
+        try:
+            family, _, _, _, sockaddr = _resolve(*_split(address), should_stop)
+            self._listener = socket.create_server(sockaddr, family=family, backlog=BACKLOG)
+        except OSError as error:
+            raise ConfigError(
+                f"the cluster's rendezvous store cannot listen at {address}: {error.strerror or error}",
+                hint="set cluster.address to a name or address of this machine and a free port",
+            ) from None
+        self.store, self._is_closed = HashStore(), False
+        self.address = f"{address.rpartition(':')[0]}:{self._listener.getsockname()[1]}"
+        threading.Thread(target=self._accept, name="store", daemon=True).start()
+
+    def close(self) -> None:
+        """Free the port. Each connection ends with its next request."""
+        self._is_closed = True
+        _hang_up(self._listener)
+
+    def _accept(self) -> None:
+        while not self._is_closed:
+            try:
+                threading.Thread(
+                    target=self._serve, args=self._listener.accept()[:1], name="store", daemon=True
+                ).start()
+            except (OSError, RuntimeError):  # closed, or out of descriptors or threads
+                time.sleep(POLL_SECONDS)
+
+    def _serve(self, connection: socket.socket) -> None:
+        with suppress(OSError, ValueError), connection:
+            connection = _shake_hands(connection, self._context)
+            with connection.makefile("rb") as requests:
+                while (request := requests.readline()) and not self._is_closed:
+                    connection.sendall(_encode(self._perform(*json.loads(request))))
+        _hang_up(connection)
+
+    def _perform(self, method: str, key: Any, *values: Any) -> object:
+        if method == "get" and not self.store.check([key]):
+            return None
+        return getattr(self.store, method)(
+            key, *(one.encode("latin-1") if isinstance(one, str) else one for one in values)
+        )
+
+
+class RemoteStore(Store):
+    """A connection to a ``StoreServer``, which threads may share. Keep a reference for as long as torch uses it.
+
+    Raises:
+        ConfigError: If the secret cannot be read, or differs from the server's.
+        DistError: If the server is unreachable, also from any method.
+    """
+
+    def __init__(self, address: str, secret_file: Path) -> None:
+        super().__init__()
+        context, self._lock = make_tls_context(read_secret(secret_file), is_server=False), threading.Lock()
+        try:
+            with socket.create_connection(_split(address), HANDSHAKE_SECONDS) as connection:
+                self._connection = _shake_hands(connection, context)
+        except ssl.SSLCertVerificationError:
+            raise ConfigError(
+                f"the store at {address} has another secret than {secret_file}", hint=COPY_SECRET
+            ) from None
+        except OSError as error:
+            raise DistNetworkError(f"connecting to the store at {address}: {error}") from None
+        self._replies = self._connection.makefile("rb")
+
+    def close(self) -> None:
+        self._replies.close()
+        self._connection.close()
+
+    def clone(self) -> Store:
+        return self
+
+    def set(self, key: str, value: str | bytes) -> None:
+        self._ask("set", key, _to_bytes(value))
+
+    def get(self, key: str) -> bytes:
+        while (value := self._ask("get", key)) is None:
+            self.wait([key])
+        return str(value).encode("latin-1")
+
+    def add(self, key: str, value: int) -> int:
+        return int(self._ask("add", key, value))
+
+    def compare_set(self, key: str, expected_value: str | bytes, desired_value: str | bytes) -> bytes:
+        return str(self._ask("compare_set", key, _to_bytes(expected_value), _to_bytes(desired_value))).encode("latin-1")
+
+    def check(self, keys: Sequence[str]) -> bool:
+        return bool(self._ask("check", keys))
+
+    def wait(self, keys: Sequence[str], timeout: timedelta | None = None) -> None:
+        deadline = time.monotonic() + (timeout or self.timeout).total_seconds()
+        while not self.check(keys):
+            if time.monotonic() > deadline:
+                raise DistStoreError(f"timed out waiting for the keys {keys}")
+            time.sleep(POLL_SECONDS)
+
+    def _ask(self, *request: object) -> Any:
+        try:
+            with self._lock:
+                self._connection.sendall(_encode(request))
+                return json.loads(self._replies.readline())
+        except (OSError, ValueError):
+            raise DistNetworkError("the cluster's store has closed the connection") from None
 
 
 def is_open(address: str) -> bool:
-    """Return True if the address accepts connections. Unlike a failed ``join_store``, this logs nothing."""
+    """Return True if the address accepts connections."""
     host, port = _split(address)
     try:
         socket.create_connection((host, port), OPEN_SECONDS).close()
@@ -69,11 +163,26 @@ def is_open(address: str) -> bool:
     return True
 
 
-def join_store(address: str, timeout_seconds: float = STORE_SECONDS) -> TCPStore:
-    """Connect to the client's store, raising ``STORE_LOST`` if it is unreachable."""
-    host, port = _split(address)
-    timeout = timedelta(seconds=timeout_seconds)
-    return TCPStore(host, port, is_master=False, wait_for_workers=False, timeout=timeout)
+def _shake_hands(connection: socket.socket, context: ssl.SSLContext) -> ssl.SSLSocket:
+    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    connection.settimeout(HANDSHAKE_SECONDS)
+    secure = context.wrap_socket(connection, server_side=context.protocol == ssl.PROTOCOL_TLS_SERVER)
+    secure.settimeout(None)
+    return secure
+
+
+def _hang_up(connection: socket.socket) -> None:
+    with suppress(OSError), connection:
+        connection.shutdown(socket.SHUT_RDWR)  # a forked child may share the socket
+
+
+def _encode(message: object) -> bytes:
+    return json.dumps(message, default=lambda value: value.decode("latin-1")).encode() + b"\n"
+
+
+def _to_bytes(value: str | bytes) -> bytes:
+    return value.encode() if isinstance(value, str) else value
 
 
 def _resolve(host: str, port: int, should_stop: Callable[[], bool]) -> tuple[Any, ...]:

@@ -37,7 +37,6 @@ RANK_COMMAND = (sys.executable, "-P", "-m", "foedus.client_sdk.cluster.jobs.rank
 FOLDER_VARIABLE = "CLUSTER_FOLDER"  # of a launch, with its setup.json and the ranks' dumps
 # Ranks must not inherit the client's settings or its server connection options. torchrun reads options from PET_*.
 PRIVATE_ENV_PREFIXES = ("FOEDUS_", "GRPC_", "PET_")
-JOIN_SECONDS = 10**8  # the client decides how long to wait for machines
 DUMP_SECONDS = 1.0
 KEPT_DUMPS = 8
 
@@ -47,38 +46,41 @@ class RankSetup(Settings):
 
     Attributes:
         store: ``host:port`` of the client's store.
+        secret_file: This machine's copy of the cluster's secret.
         entry: The task in this machine's ``site.toml``, which is in ``base_folder``.
         session: The folder with ``job.json``, on a machine that has the site's home.
         device: The device type that replaces the client's choice.
+        place: This machine's place in the launch. The client's machine has place 0.
     """
 
     launch: Launch
     store: str
+    secret_file: Path
     entry: TaskEntry
     base_folder: Path
     session: Path | None = None
     device: Literal["cpu", "cuda"] | None = None
+    place: int = 0
 
 
 class Torchrun:
     """This machine's ``torchrun``. Neither it nor any of its descendants outlives this process.
 
     It never restarts the ranks. The client begins a new launch instead, so that each job has its own restarts, and an
-    error of the task is not tried again and again.
+    error of the task is not tried again and again. Nor does it meet the other machines, because it unpickles what it
+    finds in its store.
 
     Args:
         folder: A private folder of this machine.
         dumps: The location of stack dumps.
         command: Command line of a rank.
-        shared: A private folder of all machines, if there is one. They then meet in a file, because ``torchrun``
-            unpickles what it finds in its store.
 
     Attributes:
         launch: The current launch, if any.
     """
 
-    def __init__(self, folder: Path, dumps: Path, command: Sequence[str], shared: Path | None = None) -> None:
-        self._folder, self._dumps, self._command, self._shared = folder.absolute(), dumps, command, shared
+    def __init__(self, folder: Path, dumps: Path, command: Sequence[str]) -> None:
+        self._folder, self._dumps, self._command = folder.absolute(), dumps, command
         self._gpu_faults: Counter[int] = Counter()
         self._gpus: list[int] = []
         self._tree: ProcessTree | None = None
@@ -89,8 +91,8 @@ class Torchrun:
         """True if ``torchrun`` has ended by itself, as it does when a rank dies."""
         return self._tree is not None and self._tree.poll() is not None
 
-    def start(self, setup: RankSetup, processes: int) -> None:
-        """Start up to ``processes`` ranks, without the GPUs that have reported two faults."""
+    def start(self, setup: RankSetup, processes: int) -> int:
+        """Start up to ``processes`` ranks, without the GPUs that have reported two faults, and return their number."""
         launch, tp = setup.launch, setup.launch.layout.tp
         gpus = [gpu for gpu in range(processes) if self._gpu_faults[gpu] < 2] or [0]
         count = min(len(gpus), launch.layout.num_ranks)
@@ -101,23 +103,21 @@ class Torchrun:
         environment = _build_environment(count, setup) | {FOLDER_VARIABLE: str(folder)}
         if self._gpus != list(range(count)):  # hide a broken GPU from NCCL and from the task's own code too
             environment |= select_gpus(environment, self._gpus)
-        endpoint, store = setup.store, "is_host=0"  # torchrun's own store would listen on all interfaces
-        if self._shared is not None:
-            endpoint, store = str(self._shared.absolute() / f"rendezvous-{launch.number}"), "store_type=file"
         options = [
-            f"--nnodes={launch.min_machines}:{launch.machines}",
+            "--nnodes=1",
             f"--nproc-per-node={count}",
             "--max-restarts=0",
             "--rdzv-backend=c10d",
             f"--rdzv-id={launch.number}",
-            f"--rdzv-endpoint={endpoint}",
-            f"--rdzv-conf={store},join_timeout={JOIN_SECONDS},last_call_timeout={launch.last_call_seconds}",
+            f"--rdzv-endpoint={folder / 'rendezvous'}",
+            "--rdzv-conf=store_type=file",
             f"--log-dir={folder / 'torchrun'}",
             "--no-python",
         ]
         with storage_errors("starting torchrun"):
             command = [sys.executable, "-P", "-m", "torch.distributed.run", *options, *self._command]
             self._tree, self.launch = ProcessTree(command, environment), launch
+        return count
 
     def stop(self, *, dump: bool = False) -> None:
         """Kill the ranks. With ``dump``, keep their stacks and their recent collectives."""

@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import os
+import secrets
 import time
+from collections.abc import Mapping
 from datetime import timedelta
+from typing import cast
 
 import torch
 import torch.distributed as dist
@@ -12,7 +15,8 @@ from torch.distributed import Store  # type: ignore[attr-defined]
 
 from ....errors import ConfigError
 from ...config.cluster import ParallelLayout
-from .control import Launch, World
+from ..authentication import authenticate_group, protect_ranks
+from .control import Launch, Members, World
 
 POLL_SECONDS = 0.05
 
@@ -26,30 +30,30 @@ def fit_layout(layout: ParallelLayout, num_ranks: int) -> ParallelLayout | None:
     return layout.model_copy(update={"dp": dp}) if dp >= (2 if layout.shard else 1) else None
 
 
-def choose_rank(store: Store, *, has_files: bool) -> int:
-    """Return this process's rank. ``torchrun`` orders the machines arbitrarily, but rank 0 needs the job's files."""
-    rank = int(os.environ["RANK"])
-    if has_files:
-        store.compare_set("first", "", str(rank - int(os.environ["LOCAL_RANK"])))
-    while not store.check(["first"]):
-        time.sleep(POLL_SECONDS)
-    return (rank - int(store.get("first"))) % int(os.environ["WORLD_SIZE"])
+def has_enough_machines(layout: ParallelLayout, offers: Mapping[int, int], min_machines: int) -> bool:
+    """Return whether these machines could start without the others. ``offers`` has their numbers of ranks."""
+    return len(offers) >= min_machines and fit_layout(layout, sum(offers.values())) is not None
 
 
-def join_world(store: Store, launch: Launch, rank: int) -> World | None:
+def choose_rank(members: Members, place: int, local_rank: int) -> int | None:
+    """Return a process's rank, or None if its machine came too late. Rank 0 is on a machine with the job's files."""
+    before = sum(count for other, count in members.ranks.items() if other < place)
+    return before + local_rank if place in members.ranks else None
+
+
+def join_world(store: Store, launch: Launch, members: Members, rank: int) -> World | None:
     """Initialise the default process group. Return None if the layout has no place for this rank.
 
     Raises:
-        ConfigError: If the layout does not fit, although all machines are present.
+        ConfigError: If the layout does not fit. The client has then waited for all machines.
     """
-    available, local_rank = int(os.environ["WORLD_SIZE"]), int(os.environ["LOCAL_RANK"])
-    layout = fit_layout(launch.layout, available)
-    if layout is None and int(os.environ["GROUP_WORLD_SIZE"]) == launch.machines:
+    available, local_rank = sum(members.ranks.values()), int(os.environ["LOCAL_RANK"])
+    if (layout := fit_layout(launch.layout, available)) is None:
         raise ConfigError(
             f"the layout of task {launch.task!r} does not fit the {available} processes of the site's machines",
             hint="add machines, raise cluster.processes_per_machine, or choose a smaller layout",
         )
-    if layout is None or rank >= layout.num_ranks:
+    if rank >= layout.num_ranks:
         return None
     os.environ.update(RANK=str(rank), WORLD_SIZE=str(layout.num_ranks))
     cuda = torch.cuda.is_available()
@@ -60,7 +64,9 @@ def join_world(store: Store, launch: Launch, rank: int) -> World | None:
         time.sleep(POLL_SECONDS)
     timeout = timedelta(seconds=launch.collective_timeout_seconds)
     backend = "cpu:gloo,cuda:nccl" if cuda else "gloo"
+    protect_ranks(store.compare_set("key", "", secrets.token_hex()))
     dist.init_process_group(backend, store=store, rank=rank, world_size=layout.num_ranks, timeout=timeout)
+    authenticate_group(cast("dist.ProcessGroup", dist.group.WORLD))
     local_ranks = [0] * layout.num_ranks
     dist.all_gather_object(local_ranks, local_rank)
     return World(layout=layout, machines=local_ranks.count(0), local_ranks=max(local_ranks) + 1)

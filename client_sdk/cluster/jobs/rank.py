@@ -1,6 +1,6 @@
 """The program that ``torchrun`` starts as each rank.
 
-A rank is given a folder and the store's address, but no server address or credentials. Rank 0 reads each job from the
+A rank is given a folder and access to the store, but no server address or credentials. Rank 0 reads each job from the
 site's home, and broadcasts it.
 """
 
@@ -31,12 +31,12 @@ from ...config.data_rules import use_data_rules
 from ...data.cache import read_data_once
 from ...task_source.importer import unload_tasks
 from ..collective_errors import run_on_rank_0
-from ..elastic.control import ControlStore
+from ..elastic.control import ControlStore, Members
 from ..elastic.heartbeat import EXIT_ORPHANED, RankHeartbeat
 from ..elastic.job_folder import JobFolder, JobResult, LocalJob
 from ..elastic.rank import RankContext, RankEnv, ResidentState
 from ..elastic.restarts import classify_failure
-from ..elastic.store import STORE_LOST, join_store
+from ..elastic.store import STORE_LOST, RemoteStore
 from ..elastic.torchrun import FOLDER_VARIABLE, RankSetup
 from ..elastic.world import choose_rank, join_world
 from .isolation import begin_job, end_job
@@ -53,13 +53,16 @@ def run_rank(perform: Callable[[RankContext], None]) -> NoReturn:
     setup = validate_json(RankSetup, (folder / "setup.json").read_text(), "setup.json")
     number, local_rank, rank = setup.launch.number, int(os.environ["LOCAL_RANK"]), 0
     with suppress(STORE_LOST):
-        control = ControlStore(join_store(setup.store))
+        control = ControlStore(RemoteStore(setup.store, setup.secret_file))
         try:
-            if not (started := folder / f"{local_rank}.started").exists():  # torchrun restarts when a machine joins
-                started.touch()
-                rank = choose_rank(control.group_store(number), has_files=setup.session is not None)
-                logs.configure("info" if rank == 0 else "warning")  # avoid duplicate log lines
-                _serve(control, setup, RankEnv(rank, local_rank), folder, perform)
+            while (members := control.read_members(number)) is None:
+                time.sleep(POLL_SECONDS)
+            while (chosen := choose_rank(members, setup.place, local_rank)) is None:
+                control.mark("leave", number)  # the next launch includes this machine
+                signal.pause()
+            rank = chosen
+            logs.configure("info" if rank == 0 else "warning")  # avoid duplicate log lines
+            _serve(control, setup, members, RankEnv(rank, local_rank), folder, perform)
             control.mark("left", number)
         except BaseException as error:  # noqa: BLE001  (task code may raise anything)
             frames = [f"{Path(f.filename).name}:{f.lineno} {f.name}" for f in traceback.extract_tb(error.__traceback__)]
@@ -77,15 +80,20 @@ def run_rank(perform: Callable[[RankContext], None]) -> NoReturn:
 
 
 def _serve(
-    control: ControlStore, setup: RankSetup, env: RankEnv, folder: Path, perform: Callable[[RankContext], None]
+    control: ControlStore,
+    setup: RankSetup,
+    members: Members,
+    env: RankEnv,
+    folder: Path,
+    perform: Callable[[RankContext], None],
 ) -> None:
     """Run jobs until a rank is asked to leave."""
     number, resident = setup.launch.number, ResidentState()
     stacks = os.open(folder / f"rank-{env.rank}.stacks", os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
     dump_stacks_on_signal(stacks)
-    while (world := join_world(control.group_store(number), setup.launch, env.rank)) is None:
+    while (world := join_world(control.group_store(number), setup.launch, members, env.rank)) is None:
         signal.pause()
-    heartbeat = RankHeartbeat(ControlStore(join_store(setup.store)), number, env.rank, folder)
+    heartbeat = RankHeartbeat(control, number, env.rank, folder)
     heartbeat.start()
     signal.signal(signal.SIGTERM, lambda *_: setattr(heartbeat, "is_leaving", True))
     faulthandler.register(signal.SIGTERM, stacks, chain=True)  # torchrun sends it when a peer aborts after a timeout

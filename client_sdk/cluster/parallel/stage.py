@@ -7,7 +7,6 @@ stage therefore sends each tensor flattened and padded to a fixed capacity, and 
 from __future__ import annotations
 
 import math
-import pickle
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, field
@@ -17,6 +16,7 @@ import torch
 import torch.distributed as dist
 import torch.nn.functional as F  # noqa: N812
 from torch import Tensor, nn
+from torch.distributed.distributed_c10d import _object_to_tensor, _tensor_to_object
 
 from ....errors import ConfigError
 from ...training.loss_weights import BatchMean
@@ -61,8 +61,8 @@ class PipelineStep:
         if self.ranks[stage] == dist.get_rank():
             self._local[stage, number] = activations.handover
         else:
-            body = torch.frombuffer(bytearray(pickle.dumps(activations.handover)), dtype=torch.uint8)
-            for message in (torch.tensor([len(body)]), body):
+            body, length = _object_to_tensor(activations.handover, "cpu", self.group)  # type: ignore[no-untyped-call]
+            for message in (length, body):
                 work = dist.isend(message, self.ranks[stage], self.group, tag=stage)
                 self._sending.append((cast("dist.Work", work), message))
         padded = []
@@ -80,7 +80,7 @@ class PipelineStep:
             dist.recv(length, self.ranks[stage - 1], self.group, tag=stage)
             body = torch.empty(int(length), dtype=torch.uint8)
             dist.recv(body, self.ranks[stage - 1], self.group, tag=stage)
-            handover = cast("Handover", pickle.loads(body.numpy().tobytes()))  # noqa: S301  (as in object collectives)
+            handover = cast("Handover", _tensor_to_object(body, length, self.group))  # type: ignore[no-untyped-call]
         tensors, unreached = [], self.unreached
         for index, (flat, spec) in enumerate(zip(padded, handover.inputs, strict=True)):
             size, key = math.prod(spec.shape), (stage, number, index)

@@ -25,6 +25,7 @@ from ....core.files import store_error
 from ....core.logs import log_event
 from ....errors import Corrupt, FoedusError, NotFound, StoreError
 from ...training.checkpoint import Progress
+from ..authentication import authenticate_group
 from ..collective_errors import get_rank, get_world_size, run_on_all_ranks, run_on_rank_0
 from .manifest import Manifest, StoredFile, sign_manifest, verify_manifest
 from .storage import CommittingWriter, Storage
@@ -45,7 +46,9 @@ def _open_group(_world: object, timeout_seconds: float) -> dist.ProcessGroup:
     Jobs share it, because destroying a gloo group can deadlock: the destructor holds the GIL and joins a worker thread
     that needs the GIL to release its last tensor.
     """
-    return cast("dist.ProcessGroup", dist.new_group(backend="gloo", timeout=timedelta(seconds=timeout_seconds)))
+    group = cast("dist.ProcessGroup", dist.new_group(backend="gloo", timeout=timedelta(seconds=timeout_seconds)))
+    authenticate_group(group)
+    return group
 
 
 class CheckpointManager:

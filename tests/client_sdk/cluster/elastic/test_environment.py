@@ -3,11 +3,13 @@
 import json
 import os
 import socket
+from contextlib import closing
 
 import pytest
 import torch
 from foedus.client_sdk.cluster.elastic import store
 from foedus.client_sdk.cluster.elastic.heartbeat import write_collectives
+from foedus.client_sdk.cluster.elastic.secret import create_secret
 from foedus.client_sdk.cluster.elastic.torchrun import count_usable_cpus, keep_dumps
 from foedus.errors import ConfigError
 
@@ -37,26 +39,27 @@ def late_dns(monkeypatch):
     """A resolver that fails twice and then returns the loopback address."""
     resolve, failures = socket.getaddrinfo, [socket.EAI_NONAME, socket.EAI_AGAIN]
 
-    def getaddrinfo(host, port, **options):
+    def getaddrinfo(host, port, *arguments, **options):
         if failures:
             raise socket.gaierror(failures.pop(), "not known yet")
-        return resolve("127.0.0.1", port, **options)
+        return resolve("127.0.0.1", port, *arguments, **options)
 
     monkeypatch.setattr(socket, "getaddrinfo", getaddrinfo)
     monkeypatch.setattr(store, "RESOLVE_POLL_SECONDS", 0)
 
 
-def test_the_store_waits_for_its_dns_record(late_dns):
-    hosted, address = store.host_store("client-0.site:0")
-    assert address == f"client-0.site:{hosted.port}"
+def test_the_store_waits_for_its_dns_record(late_dns, tmp_path):
+    with closing(store.StoreServer("client-0.site:0", create_secret(tmp_path))) as server:
+        assert server.address.startswith("client-0.site:")
+        assert store.is_open(server.address.replace("client-0.site", "127.0.0.1"))
 
 
-def test_the_wait_for_dns_ends_at_a_stop_request_or_the_deadline(late_dns, monkeypatch):
+def test_the_wait_for_dns_ends_at_a_stop_request_or_the_deadline(late_dns, tmp_path, monkeypatch):
     with pytest.raises(ConfigError, match="not known yet"):
-        store.host_store("client-0.site:0", lambda: True)
+        store.StoreServer("client-0.site:0", create_secret(tmp_path), lambda: True)
     monkeypatch.setattr(store, "RESOLVE_SECONDS", 0)
     with pytest.raises(ConfigError, match="not known yet"):
-        store.host_store("client-0.site:0")
+        store.StoreServer("client-0.site:0", create_secret(tmp_path))
 
 
 def test_the_flight_recorders_of_gloo_and_nccl_are_both_archived(tmp_path, monkeypatch):

@@ -3,6 +3,7 @@
 import json
 import logging
 import os
+import shutil
 import signal
 import socket
 import threading
@@ -14,6 +15,7 @@ import psutil
 import pytest
 from cluster_jobs import TOY, Toy, result_of
 from foedus.client_sdk.cluster.elastic.machine import SiteMachine
+from foedus.client_sdk.cluster.elastic.secret import create_secret
 from foedus.client_sdk.cluster.elastic.torchrun import RankSetup
 from foedus.client_sdk.rounds.job import Interrupted
 from foedus.client_sdk.storage.home import SiteHome
@@ -42,7 +44,7 @@ def test_ranks_are_children_of_torchrun_and_nothing_listens_beyond_loopback(tmp_
     def look(steps: int) -> None:
         if steps and not parents:
             parents.update(psutil.Process(pid).parent() for pid in toy.pids())
-            meetings.extend(tmp_path.glob("jobs/*/rendezvous-*"))
+            meetings.extend(tmp_path.glob("jobs/*/launch-1/rendezvous"))
             for process in (psutil.Process(), *parents, *map(psutil.Process, toy.pids())):
                 listening.update(one.laddr.ip for one in process.net_connections() if one.status == "LISTEN")
 
@@ -67,8 +69,13 @@ def test_a_tensor_parallel_group_may_span_machines_and_a_spare_machine_stays_out
 
     class Machine(SiteMachine):
         def _set_up(self, launch):
-            return RankSetup(launch=launch, store=address, entry=toy.entry(), base_folder=tmp_path)
+            return RankSetup(
+                launch=launch, store=address, secret_file=self.secret_file, entry=toy.entry(), base_folder=tmp_path
+            )
 
+    for name in "ab":
+        (tmp_path / name / "cluster").mkdir(parents=True)
+        shutil.copy(create_secret(tmp_path), tmp_path / name / "cluster")
     with ThreadPoolExecutor() as pool:
         served = [pool.submit(Machine(address, SiteHome(tmp_path / name), 3, done.is_set, TOY).serve) for name in "ab"]
         try:

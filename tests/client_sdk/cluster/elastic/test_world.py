@@ -1,9 +1,9 @@
 """The ranks that torchrun has started: their order, and the layout that fits them."""
 
 import pytest
-from foedus.client_sdk.cluster.elastic.world import choose_rank, fit_layout
+from foedus.client_sdk.cluster.elastic.control import Members
+from foedus.client_sdk.cluster.elastic.world import choose_rank, fit_layout, has_enough_machines
 from foedus.client_sdk.config.cluster import ParallelLayout
-from torch.distributed import HashStore
 
 
 @pytest.mark.parametrize(
@@ -23,11 +23,15 @@ def test_only_the_replicas_shrink(asked, num_ranks, dp):
     assert fit_layout(ParallelLayout(**asked), num_ranks) == (dp and ParallelLayout(**asked | {"dp": dp}))
 
 
-def test_the_machine_with_the_files_comes_first_wherever_torchrun_has_put_it(monkeypatch):
-    store, ranks = HashStore(), {}
-    monkeypatch.setenv("WORLD_SIZE", "6")
-    for rank, local_rank in [(3, 1), (2, 0), (4, 2), (0, 0), (1, 1), (5, 0)]:  # machines of two, three and one
-        monkeypatch.setenv("RANK", str(rank))
-        monkeypatch.setenv("LOCAL_RANK", str(local_rank))
-        ranks[rank] = choose_rank(store, has_files=2 <= rank <= 4)
-    assert [ranks[rank] for rank in range(6)] == [4, 5, 0, 1, 2, 3]
+def test_the_clients_machine_comes_first_and_a_late_one_has_no_rank():
+    members = Members(ranks={3: 1, 0: 3, 1: 2})
+    processes = [(0, 0), (0, 1), (0, 2), (1, 0), (1, 1), (3, 0), (2, 0)]
+    assert [choose_rank(members, *process) for process in processes] == [0, 1, 2, 3, 4, 5, None]
+
+
+@pytest.mark.parametrize(
+    ("offers", "min_machines", "is_enough"),
+    [({0: 2}, 1, True), ({0: 2}, 2, False), ({0: 1}, 1, False), ({0: 1, 2: 1}, 2, True)],
+)
+def test_some_machines_are_enough_if_the_layout_fits_them(offers, min_machines, is_enough):
+    assert has_enough_machines(ParallelLayout(dp=2, tp=2), offers, min_machines) == is_enough
