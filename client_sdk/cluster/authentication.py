@@ -32,7 +32,8 @@ def protect_ranks(key: bytes) -> None:
     """Use a key that only the ranks of this launch know. Call this before the first collective."""
     global _key
     _key = key
-    vars(distributed_c10d).update(_pickler=_EncryptedPickle, _unpickler=_EncryptedPickle)
+    c10d: Any = distributed_c10d
+    c10d._pickler = c10d._unpickler = _EncryptedPickle
 
 
 def authenticate_group(group: dist.ProcessGroup) -> None:
@@ -53,25 +54,34 @@ def authenticate_group(group: dist.ProcessGroup) -> None:
         _refuse("a peer in a process group does not have the ranks' key")
 
 
+def encrypt_object(value: object) -> bytes:
+    """Pickle a value for another rank, as nonce ‖ AES-GCM ciphertext ‖ tag. ``AESGCM`` would stop at 2 GiB."""
+    encryptor = _make_cipher(nonce := secrets.token_bytes(NONCE_BYTES)).encryptor()
+    return b"".join([nonce, encryptor.update(pickle.dumps(value)), encryptor.finalize(), encryptor.tag])
+
+
+def decrypt_object(message: bytes) -> Any:
+    """Undo ``encrypt_object``, or raise ``DistNetworkError`` before anything is unpickled."""
+    try:
+        decryptor = _make_cipher(message[:NONCE_BYTES]).decryptor()
+        pickled = decryptor.update(memoryview(message)[NONCE_BYTES:-TAG_BYTES])
+        decryptor.finalize_with_tag(message[-TAG_BYTES:])
+    except (InvalidTag, ValueError):
+        _refuse("an object from another rank was not encrypted with the ranks' key")
+    return pickle.loads(pickled)  # noqa: S301
+
+
 @dataclass(frozen=True, slots=True)
 class _EncryptedPickle:
-    """A ``Pickler`` and ``Unpickler`` of nonce ‖ AES-GCM ciphertext ‖ tag. ``AESGCM`` would stop at 2 GiB."""
+    """The part of ``Pickler`` and ``Unpickler`` that torch uses."""
 
     file: BinaryIO
 
     def dump(self, value: object) -> None:
-        encryptor = _make_cipher(nonce := secrets.token_bytes(NONCE_BYTES)).encryptor()
-        self.file.writelines([nonce, encryptor.update(pickle.dumps(value)), encryptor.finalize(), encryptor.tag])
+        self.file.write(encrypt_object(value))
 
     def load(self) -> Any:
-        message = memoryview(self.file.read())
-        try:
-            decryptor = _make_cipher(bytes(message[:NONCE_BYTES])).decryptor()
-            pickled = decryptor.update(message[NONCE_BYTES:-TAG_BYTES])
-            decryptor.finalize_with_tag(bytes(message[-TAG_BYTES:]))
-        except (InvalidTag, ValueError):
-            _refuse("an object from another rank was not encrypted with the ranks' key")
-        return pickle.loads(pickled)  # noqa: S301
+        return decrypt_object(self.file.read())
 
 
 def _make_cipher(nonce: bytes) -> Cipher[modes.GCM]:

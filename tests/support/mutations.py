@@ -858,7 +858,7 @@ MUTATIONS = {
     ),
     "ranks-unpickle-anything": Mutation("protect_ranks", "test_ranks_refuse_a_peer_without_their_key"),
     "pickle-tag-unchecked": Mutation(
-        "_EncryptedPickle.load",
+        "decrypt_object",
         "test_a_rank_unpickles_only_what_was_encrypted_with_its_key",
         "decryptor.finalize_with_tag(",
         "len(",

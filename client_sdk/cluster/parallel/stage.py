@@ -16,11 +16,11 @@ import torch
 import torch.distributed as dist
 import torch.nn.functional as F  # noqa: N812
 from torch import Tensor, nn
-from torch.distributed.distributed_c10d import _object_to_tensor, _tensor_to_object
 
 from ....errors import ConfigError
 from ...training.loss_weights import BatchMean
 from ...training.trainer import Loss
+from ..authentication import decrypt_object, encrypt_object
 from ..model.buffers import preserve_buffers
 from ..model.partial_forward import Activations, Handover, StagePass, StagePlan
 from ..model.proxy import clone_batch, to_scalar_loss
@@ -61,8 +61,8 @@ class PipelineStep:
         if self.ranks[stage] == dist.get_rank():
             self._local[stage, number] = activations.handover
         else:
-            body, length = _object_to_tensor(activations.handover, "cpu", self.group)  # type: ignore[no-untyped-call]
-            for message in (length, body):
+            body = torch.frombuffer(bytearray(encrypt_object(activations.handover)), dtype=torch.uint8)
+            for message in (torch.tensor([len(body)]), body):
                 work = dist.isend(message, self.ranks[stage], self.group, tag=stage)
                 self._sending.append((cast("dist.Work", work), message))
         padded = []
@@ -80,7 +80,7 @@ class PipelineStep:
             dist.recv(length, self.ranks[stage - 1], self.group, tag=stage)
             body = torch.empty(int(length), dtype=torch.uint8)
             dist.recv(body, self.ranks[stage - 1], self.group, tag=stage)
-            handover = cast("Handover", _tensor_to_object(body, length, self.group))  # type: ignore[no-untyped-call]
+            handover = cast("Handover", decrypt_object(body.numpy().tobytes()))
         tensors, unreached = [], self.unreached
         for index, (flat, spec) in enumerate(zip(padded, handover.inputs, strict=True)):
             size, key = math.prod(spec.shape), (stage, number, index)

@@ -19,6 +19,8 @@ ALLOWED = {
     "training/step.py": {"_parameters", "_weights"},
     # Dumping NCCL's state after a hang.
     "elastic/heartbeat.py": {"_C", "_distributed_c10d"},
+    # Authenticating pickles between ranks.
+    "authentication.py": {"_pickler", "_unpickler"},
     # Checkpoints in an object store.
     "state/url_storage.py": {"_fsspec_filesystem"},
 }

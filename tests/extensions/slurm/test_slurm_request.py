@@ -1,8 +1,10 @@
 """The logic of requesting machines, with a queue in memory. tests/deploy/test_slurm_on_demand.py uses real Slurm."""
 
 import os
+import subprocess
 
 import pytest
+from cluster_jobs import Toy, result_of
 from foedus.client_sdk.cluster.elastic.idle import IdleLock, end_idle_ranks
 from foedus.client_sdk.cluster.elastic.job_folder import ClusterJob, LocalJob, job_folder
 from foedus.client_sdk.cluster.elastic.pool import RankPool
@@ -166,6 +168,25 @@ def test_stopped_job_leaves_its_place_in_the_queue_to_the_next(queue, tmp_path):
     end_idle_ranks(tmp_path / "jobs")
     assert not queue.jobs
     pool.close()
+
+
+@pytest.mark.slow
+def test_the_nodes_of_a_job_authenticate_with_the_shared_home(tmp_path, monkeypatch):
+    agents = []
+
+    def submit_job(_name, settings, command, _output):
+        agents.extend(subprocess.Popen(command) for _ in range(settings.machines))
+        return "1"
+
+    monkeypatch.setattr(slurm, "submit_job", submit_job)
+    monkeypatch.setattr(slurm, "describe_job", lambda _name: "RUNNING")
+    monkeypatch.setattr(slurm, "cancel_job", lambda _name: None)
+    toy = Toy(tmp_path, steps=3, settings={"machines": 2, "address": "127.0.0.1:0", "sbatch": ()})
+    try:
+        assert toy.run() == result_of(3)
+    finally:
+        statuses = [agent.wait(60) for agent in agents]
+    assert (toy.worlds(), statuses) == ([2], [0, 0])
 
 
 def test_first_round_keeps_only_the_ranks_of_its_own_rehearsal(tmp_path):
