@@ -7,7 +7,6 @@ stage therefore sends each tensor flattened and padded to a fixed capacity, and 
 from __future__ import annotations
 
 import math
-import pickle
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, field
@@ -21,6 +20,7 @@ from torch import Tensor, nn
 from ....errors import ConfigError
 from ...training.loss_weights import BatchMean
 from ...training.trainer import Loss
+from ..authentication import decrypt_object, encrypt_object
 from ..model.buffers import preserve_buffers
 from ..model.partial_forward import Activations, Handover, StagePass, StagePlan
 from ..model.proxy import clone_batch, to_scalar_loss
@@ -61,7 +61,7 @@ class PipelineStep:
         if self.ranks[stage] == dist.get_rank():
             self._local[stage, number] = activations.handover
         else:
-            body = torch.frombuffer(bytearray(pickle.dumps(activations.handover)), dtype=torch.uint8)
+            body = torch.frombuffer(bytearray(encrypt_object(activations.handover)), dtype=torch.uint8)
             for message in (torch.tensor([len(body)]), body):
                 work = dist.isend(message, self.ranks[stage], self.group, tag=stage)
                 self._sending.append((cast("dist.Work", work), message))
@@ -80,7 +80,7 @@ class PipelineStep:
             dist.recv(length, self.ranks[stage - 1], self.group, tag=stage)
             body = torch.empty(int(length), dtype=torch.uint8)
             dist.recv(body, self.ranks[stage - 1], self.group, tag=stage)
-            handover = cast("Handover", pickle.loads(body.numpy().tobytes()))  # noqa: S301  (as in object collectives)
+            handover = cast("Handover", decrypt_object(body.numpy().tobytes()))
         tensors, unreached = [], self.unreached
         for index, (flat, spec) in enumerate(zip(padded, handover.inputs, strict=True)):
             size, key = math.prod(spec.shape), (stage, number, index)
