@@ -43,13 +43,13 @@ class Imports:
 def scan_imports(source: bytes, path: Path, module: str) -> Imports:
     """Return the imports of ``module``, whose file is ``path``. A file with invalid syntax has none."""
     try:
-        tree = _parse(source)
+        tree = parse_source(source)
     except (SyntaxError, ValueError, RecursionError, MemoryError):
         return Imports()
     return _Scanner(tree, path, module).scan()
 
 
-def _parse(source: bytes) -> ast.Module:
+def parse_source(source: bytes) -> ast.Module:
     """Parse without garbage collection, during which another parse would raise SystemError in Python 3.11."""
     with _PARSE_LOCK, warnings.catch_warnings(action="ignore"):
         was_enabled = gc.isenabled()

@@ -94,7 +94,7 @@ def survey_task(task: Task, check: Callable[[], None] = no_check, *, is_private:
         return DataSurvey(classes=classes)
     opened = _open_sets(torch_task)
     num_equal, are_copies = _count_equal_rows(torch_task, opened, check)
-    notes = unnamed
+    notes = unnamed + _describe_statistics(torch_task)
     if hasattr(task, "ranks"):  # a cluster's model may not run in one process, so only its review asks
         from ..dpsgd.checks.weighting import describe_declaration
 
@@ -130,6 +130,17 @@ def _describe_repeats(repeats: list[str]) -> DataNotes:
     if evidence := next(filter(None, repeats), ""):
         return DataNotes(questions=(f"Private work is refused because {evidence}. To allow it, {PERSON_FIX}.",))
     return DataNotes()
+
+
+def _describe_statistics(task: TorchTask) -> DataNotes:
+    notes = DataNotes()
+    if task.public_preprocessing:
+        notes = DataNotes(
+            ("The task declares that its preprocessing depends on no record. ε does not hold if it does.",)
+        )
+    if statistic := task.private_statistic:
+        notes += DataNotes(questions=("Private work is refused because {}: {}.".format(*statistic.describe()),))
+    return notes
 
 
 def _survey_columns(task: Task) -> tuple[str, ...]:

@@ -12,7 +12,7 @@ import torch
 from torch import nn
 
 from ...algorithms.private_training.selection import select_private_training
-from ...errors import ConfigError
+from ...errors import CannotLearn, ConfigError
 from ...models.layout import Role
 from ...models.modelfile import Model
 from ...models.structure import find_structure
@@ -67,6 +67,9 @@ class TaskDpSgd:
         data = self.task.training_batches(apply_settings(self.task.recipe, job), torch.device("cpu"), private=True)
         if evidence := TaskData(self.task).describe_repeats(data.examples, held_out=False, check=data.check):
             raise refuse_repeats(self.task.name, evidence)
+        if statistic := self.task.private_statistic:
+            cause, fix = statistic.describe()
+            raise CannotLearn(cause, hint=fix)
         if len(data.examples):
             self.require_rehearsal(job, data)
         people = self.task.find_units(data.examples, data.check)

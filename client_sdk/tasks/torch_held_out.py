@@ -81,6 +81,8 @@ class TaskEvaluation:
             find_weight_obstacle=partial(find_weight_obstacle, self.task),
             obstacle="; ".join((self.task.recipe and self.task.recipe.private_obstacle) or ()),
         )
+        if statistic := self.task.private_statistic:
+            outline = replace(outline, obstacle="; ".join(statistic.describe()))
         if self.task.metrics is None:
             return replace(outline, metrics=("loss",))
         if not isinstance(self.task.metrics, PooledMetrics):

@@ -41,7 +41,8 @@ from ..dpsgd.loss.losses import Losses
 from ..dpsgd.loss.weight_rules import WeightRules
 from ..dpsgd.rehearsal import Rehearsals
 from ..task import DpSgdParameters, EvaluationOutline, LocalResult, Measurement, TrainingJob, no_check
-from ..task_source.callers import list_calling_files
+from ..task_source.callers import is_replaced_by_user, list_calling_files
+from ..task_source.statistics import CallStack, Statistic
 from ..training.base_state import read_base_state, require_base_state
 from ..training.batch_types import map_batch
 from ..training.class_numbering import DeclaredNames, TaskClasses, choose_labels
@@ -161,11 +162,14 @@ class TorchTask:
             the others. By default, foedus tests the metrics on synthetic examples.
         public_class_weights: Declares that the loss's class weights depend on no record; ε does not hold if they do.
             Without it, DP-SGD replaces them with the plan's parameter ``class_weights``, or refuses them.
+        public_preprocessing: Declares that the scalers and vocabularies that the source fits depend on no record; ε
+            does not hold if they do. Without it, private work is refused if they are visibly fitted to the records.
         clip_by_class: Whether DP-SGD clips the examples of lighter classes to less, which keeps the effect of class
             weights. By default it does so if they weight all or most of the loss.
         head: The path of the output layer, such as "classifier", for the automatic DP-SGD settings. It must be an
             ``nn.Linear`` or a 1x1 convolution. By default, foedus observes which layer ends the model.
         source_files: The files whose calls of ``split_records`` belong to the task. Those that create it are added.
+        call_stacks: The calls that create the task, from which foedus searches the source for such statistics.
         declines_person: Set by ``person=False``, after which ``person`` is None.
     """
 
@@ -198,9 +202,11 @@ class TorchTask:
     renumber_targets: bool | None = None
     mean_metrics: Sequence[str] | None = None
     public_class_weights: bool = False
+    public_preprocessing: bool = False
     clip_by_class: bool | None = None
     head: str | None = None
     source_files: tuple[str, ...] = field(default=(), repr=False, compare=False)
+    call_stacks: tuple[CallStack, ...] = field(default=(), repr=False, compare=False)
     declines_person: bool = field(default=False, repr=False)
 
     def __post_init__(self) -> None:
@@ -235,6 +241,8 @@ class TorchTask:
             if applies:
                 raise ConfigError(f"task {self.name!r} has {problem}")
         object.__setattr__(self, "source_files", tuple(dict.fromkeys([*self.source_files, *list_calling_files()])))
+        if not self.call_stacks or is_replaced_by_user():
+            object.__setattr__(self, "call_stacks", (*self.call_stacks, CallStack()))
         if self.labels is not None:
             object.__setattr__(self, "labels", validate_labels(self.labels, self.name))
         object.__setattr__(self, "train_data", seed_data(self.train_data, per_run=self.cache_data))
@@ -398,6 +406,13 @@ class TorchTask:
         """The losses that DP-SGD trains on."""
         weights = WeightRules(self.public_class_weights, self.clip_by_class)
         return Losses(self.loss, self.example_losses, weights)
+
+    @property
+    def private_statistic(self) -> Statistic | None:
+        """The first statistic of the site's records that the source visibly uses and does not declare public."""
+        found = (one for stack in self.call_stacks for one in stack.statistics)
+        declared = {"weights": self.public_class_weights}
+        return next((one for one in found if not declared.get(one.kind, self.public_preprocessing)), None)
 
     @cached_property
     def _keeper(self) -> ModuleKeeper:
