@@ -11,7 +11,7 @@ from ..privacy.accounting.interpretation import bound_replacement, bound_true_po
 
 FITS_NOTHING = (
     "ε holds only if the task's code fits nothing to a site's table, such as a scaler, a vocabulary or class counts. "
-    "foedus cannot verify that."
+    "foedus refuses the usual forms, but cannot rule out others."
 )
 FALSE_POSITIVE_RATE = 0.01
 MAX_EXPLAINED_EPSILON = 100.0

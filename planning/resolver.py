@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass, replace
 
+from ..algorithms.compression.uploads import shrink_layout
 from ..algorithms.personalised import add_global_metrics
 from ..core.configuration import validate_json
 from ..core.conflict import raise_conflicts
@@ -12,6 +13,7 @@ from ..core.notice import Notice
 from ..errors import ConfigError
 from ..models.layout import Layout
 from ..plan import Plan, drop_derived_limits
+from ..privacy.committee.planning import validate_committee_model
 from ..privacy.mechanisms.central_dp import calibrate_plan
 from .defences import fit_defaults_to_sites
 from .effects import check_protective_keys, list_stated_keys, record_stated_defaults, warn_of_other_keys
@@ -123,6 +125,8 @@ def resolve(
         head_schedule = None
         if not running and not size_only:
             head_schedule = plan_head_schedule(fitted, layout)
+        if not running and head_schedule is None:  # otherwise the run may train only the head
+            validate_committee_model(fitted, shrink_layout(layout, fitted.upload_compression))
         fitted = fit_schedule_to_model(fitted, layout)
         fitted = fitted if size_only else choose_steps(fitted, layout)
         fitted = add_head_schedule(fitted, head_schedule)

@@ -10,7 +10,7 @@ import re
 from collections.abc import Collection, Mapping, Sequence, Sized
 from typing import Annotated
 
-from ..errors import ProtocolError
+from ..errors import MessageTooLarge, ProtocolError
 from ..metrics.layout import MAX_TEXT_LENGTH
 from ..metrics.reported import is_valid_name
 from ..plan import EvaluationPrivacy
@@ -47,6 +47,15 @@ MAX_SILENCE_SECONDS = 86_400.0  # time that a committee member may be asked to w
 
 _DIGEST = re.compile(r"[0-9a-f]{64}")
 _IDENTIFIER = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,127}")
+
+
+def require_model_size(size: int, limit: int) -> None:
+    """Raise MessageTooLarge if a model file has more bytes than the server's limit."""
+    if size > limit:
+        raise MessageTooLarge(
+            f"the model has {size} bytes; the server's limits.max_model_bytes allows at most {limit}",
+            hint="raise the limit, or leave pretrained weights at the sites with 'foedus task init --without-base'",
+        )
 
 
 def require_digest(text: str, what: str) -> str:

@@ -197,6 +197,7 @@ def build_language(options: Namespace, seed: int) -> Study:
 
     task = TorchTask(
         name="language",
+        public_preprocessing=True,  # the data is public
         model=build,
         loss=lambda model, batch: compute_losses(model, batch).mean(),
         example_losses=compute_losses,

@@ -50,6 +50,7 @@ class Problem:
         return {
             f"site-{number}": TorchTask(
                 name="tuning",
+                public_preprocessing=True,  # the data is public
                 model=self.model,
                 loss=loss,
                 example_losses=loss.per_example,

@@ -32,7 +32,7 @@ def list_calling_files() -> list[str]:
 
 
 def list_call_sites() -> tuple[CallSite, ...]:
-    """Return the running calls in those files, innermost first. The source is read now, since it may be edited later."""
+    """Return the running calls in those files, innermost first. The source is read now, before it is edited."""
     sites = []
     for frame in _list_user_frames():
         file = frame.f_code.co_filename

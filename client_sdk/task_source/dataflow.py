@@ -1,6 +1,6 @@
 """Find the expressions on which a value depends in the user's source. No task code runs here.
 
-The analysis is static and approximate. It matches attributes by name, ignores control flow, and does not enter libraries.
+The analysis is approximate. It matches attributes by name, ignores control flow, and does not enter libraries.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ def find_reachable(roots: Iterable[ast.AST], follow: Callable[[ast.AST], Iterabl
         for other in follow(node):
             if other not in seen:
                 seen.add(other)
-                found.append(other)  # noqa: B909  (a breadth-first search)
+                found.append(other)
     return found
 
 

@@ -90,6 +90,8 @@ class _Search:
         find_reachable([root], self._list_inputs)  # loads the imported modules, which may add callers and attributes
         self._follow = cache(self._list_inputs)
         self._used = find_reachable([root], self._follow)
+        # The task that ``replace`` copies has its own call stack, and only supplies the records.
+        self._new = find_reachable(vars(root)["keywords"], self._follow) if _is_call(root, "replace") else self._used
         self._in_quotients = self._list_values(
             one
             for one in self._used
@@ -115,7 +117,8 @@ class _Search:
         records, in_data = _list_sources(find_reachable(data, follow_records)), set(find_reachable(data, self._follow))
         statistics = set()
         for node, (kind, operands) in candidates.items():
-            if records & _list_sources(self._list_values(operands)) and not self._is_per_example(operands):
+            reads_records = node in self._new and records & _list_sources(self._list_values(operands))
+            if reads_records and not self._is_per_example(operands):
                 is_prevalence = _is_call(node, "mean|average") and node not in in_data
                 file, line = self._program.get_path(node).name, vars(node)["lineno"]
                 statistics.add(Statistic(file, line, "weights" if is_prevalence else kind))
@@ -133,8 +136,10 @@ class _Search:
         if isinstance(node, ast.AugAssign) and is_divided and isinstance(node.op, ast.Add):
             is_total = isinstance(node.value, ast.Constant) or any(_is_call(one, "sum|mean") for one in ast.walk(node))
             return ("weights", self._list_loops(node)) if is_total else None
-        if not isinstance(node, ast.Call):
-            return None
+        if not isinstance(node, ast.Call) or (
+            isinstance(node.func, ast.Name) and self._program.find_functions(node.func)
+        ):
+            return None  # the user's own function is judged by its body
         if self._fits(node, _SCALERS):
             return "scaler", [*node.args[:1]]
         if _is_call(node, "len") and is_divided and any(map(_selects_class, self._list_aliases(node.args))):

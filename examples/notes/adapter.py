@@ -21,7 +21,6 @@ _BATCH_SIZE = 32
 
 def export_adapter(model: Path, folder: Path, task: Any) -> None:
     """Write the adapter, a tokenizer that truncates as training did, and the labels of the outputs."""
-    task.collate.tokenizer.model_max_length = MAX_LENGTH
     export_model(model, folder, task)
     write(folder / "labels.json", json.dumps(list(SECTIONS), indent=2) + "\n")
 

@@ -6,8 +6,11 @@ import math
 from collections.abc import Iterator
 
 from ...core.conflict import Conflict
+from ...errors import ConfigError
+from ...models.layout import Layout
 from ...plan import DEFAULT_MIN_SITES, MIN_MASKED_SITES, Plan
 from .limits import (
+    DISTANCE_RULES,
     count_fewest_sites,
     count_quorum_floor,
     find_unsupported,
@@ -15,6 +18,7 @@ from .limits import (
     resolve_quorum,
 )
 from .protocol.descriptor import MAX_UPLOADS
+from .protocol.quantise import MAX_DISTANCE_WEIGHT
 
 
 def fit_cohort_to_committee(plan: Plan, num_sites: int) -> Plan:
@@ -62,6 +66,17 @@ def list_committee_conflicts(plan: Plan) -> Iterator[Conflict]:
         yield Conflict("committee/rule", f"protection 'committee': {reason}")
     elif reason := _check_sizes(plan):
         yield Conflict("committee/round-size", f"protection 'committee': {reason}")
+
+
+def validate_committee_model(plan: Plan, sent: Layout) -> None:
+    """Raise ConfigError if an upload with the layout ``sent`` is too large for the committee's rule."""
+    rule = plan.aggregator.name
+    if plan.protection == "committee" and rule in DISTANCE_RULES and sent.num_trainable > MAX_DISTANCE_WEIGHT:
+        raise ConfigError(
+            f"an update has {sent.num_trainable:,} values, but the committee supports at most {MAX_DISTANCE_WEIGHT:,} "
+            f"with the rule {rule!r}",
+            hint='train fewer parameters, as with LoRA, or set aggregator.name = "trimmed-mean"',
+        )
 
 
 def _check_sizes(plan: Plan) -> str | None:

@@ -337,7 +337,7 @@ class StatusRequest(_message.Message):
     def __init__(self) -> None: ...
 
 class StatusReply(_message.Message):
-    __slots__ = ("version", "federation", "draining", "sites_connected", "runs_active", "kernel", "operator", "operator_role")
+    __slots__ = ("version", "federation", "draining", "sites_connected", "runs_active", "kernel", "operator", "operator_role", "max_model_bytes")
     VERSION_FIELD_NUMBER: _ClassVar[int]
     FEDERATION_FIELD_NUMBER: _ClassVar[int]
     DRAINING_FIELD_NUMBER: _ClassVar[int]
@@ -346,6 +346,7 @@ class StatusReply(_message.Message):
     KERNEL_FIELD_NUMBER: _ClassVar[int]
     OPERATOR_FIELD_NUMBER: _ClassVar[int]
     OPERATOR_ROLE_FIELD_NUMBER: _ClassVar[int]
+    MAX_MODEL_BYTES_FIELD_NUMBER: _ClassVar[int]
     version: str
     federation: str
     draining: bool
@@ -354,7 +355,8 @@ class StatusReply(_message.Message):
     kernel: str
     operator: str
     operator_role: str
-    def __init__(self, version: _Optional[str] = ..., federation: _Optional[str] = ..., draining: bool = ..., sites_connected: _Optional[int] = ..., runs_active: _Optional[int] = ..., kernel: _Optional[str] = ..., operator: _Optional[str] = ..., operator_role: _Optional[str] = ...) -> None: ...
+    max_model_bytes: int
+    def __init__(self, version: _Optional[str] = ..., federation: _Optional[str] = ..., draining: bool = ..., sites_connected: _Optional[int] = ..., runs_active: _Optional[int] = ..., kernel: _Optional[str] = ..., operator: _Optional[str] = ..., operator_role: _Optional[str] = ..., max_model_bytes: _Optional[int] = ...) -> None: ...
 
 class DrainRequest(_message.Message):
     __slots__ = ()

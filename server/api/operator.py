@@ -150,7 +150,8 @@ async def submit(
         path = await prepare_initial_model(
             stub, plan, model, Path(scratch), skip=patterns, wait_seconds=wait_seconds, warn=warn
         )
-        await require_same_version(stub)  # only now, so that a mistake in a file is found without a server
+        # Only now, so that a mistake in a file is found without a server.
+        await require_same_version(stub, model_bytes=path.stat().st_size)
         return await upload_submission(stub, plan, path, tabular_json=tabular_json)
 
 

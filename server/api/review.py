@@ -23,7 +23,8 @@ async def review_plan(stub: OperationsStub, plan: Plan, model: Path) -> RunRevie
         file.require_finite()
         return build_review_request(plan, file.layout, hash_as_stored(file), model.stat().st_size)
 
-    return await ask_for_review(stub, await asyncio.to_thread(describe_model))
+    await require_same_version(stub, model_bytes=model.stat().st_size)
+    return await stub.ReviewRun(await asyncio.to_thread(describe_model))
 
 
 def build_review_request(

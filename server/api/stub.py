@@ -11,6 +11,7 @@ from pydantic import TypeAdapter, ValidationError
 
 from ... import __version__
 from ...errors import ProtocolError
+from ...protos.bounds import require_model_size
 from ...protos.chunks import serialise_upload
 from ...protos.v1 import operations_pb2, operations_pb2_grpc
 from ...protos.versions import VERSION_KEY, require_compatible
@@ -102,7 +103,11 @@ class OperationsStub:
         self.Status, self.Drain = plain.Status, plain.Drain
 
 
-async def require_same_version(stub: OperationsStub) -> None:
-    """Raise UpgradeRequired if the server runs another minor version. Call this before submitting or signing."""
+async def require_same_version(stub: OperationsStub, *, model_bytes: int = 0) -> None:
+    """Raise UpgradeRequired if the server runs another minor version. Call this before submitting or signing.
+
+    Also raise MessageTooLarge if the server would refuse a model of ``model_bytes``.
+    """
     status = await stub.Status(operations_pb2.StatusRequest())
     require_compatible("the server", status.version, "this client")
+    require_model_size(model_bytes, status.max_model_bytes)

@@ -384,6 +384,7 @@ class OperationsService(HistoryMethods):
             sites_connected=len(self._fed.sessions),
             runs_active=self._runs.num_active,
             kernel=best_kernel().name,
+            max_model_bytes=self._fed.config.limits.max_model_bytes,
             operator=caller.get().name,
             operator_role=self._fed.registry.member("operator", caller.get().name).operator_role,
         )

@@ -12,7 +12,7 @@ from ...planning.notices.evaluation import check_exact_metrics
 from ...planning.notices.sources import list_plan_notices
 from ...planning.privacy_statement import describe_planned_privacy
 from ...planning.sampling import count_sites_to_answer
-from ...protos.bounds import require_digest, require_queries
+from ...protos.bounds import require_digest, require_model_size, require_queries
 from ...protos.messages import StudyReview
 from ...protos.objections import STATISTICS_REFUSED
 from ...protos.v1 import operations_pb2
@@ -26,7 +26,7 @@ from ..storage.site_code import CodePeriod
 from ..studies.code import find_code_conflict
 from ..studies.review import ask_sites, describe_exposure, describe_left_out, describe_offline, list_training_notices
 from ..studies.verdict import count_needed, judge_reviews, refuses
-from .submission import check_submission, fit_to_model, list_submission_notices, read_plan, require_model_size
+from .submission import check_submission, fit_to_model, list_submission_notices, read_plan
 from .views import describe_notice
 
 
@@ -37,7 +37,7 @@ async def review_run(fed: Federation, request: operations_pb2.ReviewRunRequest) 
         ConfigError, MessageTooLarge: A submission would be refused with this error.
     """
     submission = await check_submission(fed, read_plan(request.plan_json), request.stated_keys)
-    require_model_size(fed, request.model_bytes)
+    require_model_size(request.model_bytes, fed.config.limits.max_model_bytes)
     layout = Layout.from_json(request.layout_json).with_needs_scale(request.needs_scale)
     spec = await fit_to_model(submission, layout)
     sha256 = request.model_sha256 and require_digest(request.model_sha256, "model_sha256")

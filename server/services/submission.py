@@ -26,7 +26,7 @@ from ...planning.notices.algorithm import check_site_features
 from ...planning.resolver import RunSpec, resolve
 from ...planning.validation import validate_initial_model
 from ...privacy.lineage import Lineage
-from ...protos.bounds import require_digest
+from ...protos.bounds import require_digest, require_model_size
 from ...protos.chunks import ChunkView
 from ...protos.incoming import Admit, receive_next
 from ...protos.v1 import operations_pb2
@@ -168,16 +168,6 @@ def list_submission_notices(fed: Federation, spec: RunSpec, lineage: Lineage) ->
     return [*spec.recorded_notices, *lacking, *check_lineage(plan, lineage)]
 
 
-def require_model_size(fed: Federation, size: int) -> None:
-    """Raise MessageTooLarge if the server does not accept a model of this many bytes."""
-    limit = fed.config.limits.max_model_bytes
-    if size > limit:
-        raise MessageTooLarge(
-            f"the model has {size} bytes; the server's limits.max_model_bytes allows at most {limit}",
-            hint="raise the limit, or leave pretrained weights at the sites with 'foedus task init --without-base'",
-        )
-
-
 async def _receive(
     fed: Federation,
     scratch: Path,
@@ -186,7 +176,7 @@ async def _receive(
     requests: AsyncIterator[operations_pb2.SubmitMessage],
     admit: Admit,
 ) -> None:
-    require_model_size(fed, size)
+    require_model_size(size, fed.config.limits.max_model_bytes)
     if shutil.disk_usage(scratch.parent).free < 2 * size:
         raise DiskFull(f"a model of {size} bytes does not fit on the server's disk")
     hasher, received = hashlib.sha256(), 0

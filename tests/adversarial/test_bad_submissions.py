@@ -12,6 +12,8 @@ from foedus.errors import ConfigError, CorruptTransfer, MessageTooLarge, NotFoun
 from foedus.models.layout import infer_layout
 from foedus.models.modelfile import Model, write_model
 from foedus.protos.v1 import common_pb2, operations_pb2
+from foedus.server.api.operator import submit
+from foedus.server.api.review import review_plan
 from loopback import loopback, plan, toy_model, typed
 
 pytestmark = pytest.mark.adversarial
@@ -162,3 +164,13 @@ async def test_invalid_operator_requests_are_rejected(tmp_path):
             call = stub.FetchModel(operations_pb2.FetchModelRequest(run=run, which=which))
             with pytest.raises(error):
                 await typed(call.read())
+
+
+@pytest.mark.parametrize("send", [submit, review_plan])
+async def test_an_oversized_model_is_refused_before_it_is_hashed(tmp_path, monkeypatch, send):
+    path = write_model(tmp_path / "toy", toy_model()).path
+    async with loopback(tmp_path, limits={"max_model_bytes": path.stat().st_size - 1}) as local:
+        for name in ("submission_upload.sha256_file", "review.hash_as_stored"):
+            monkeypatch.setattr(f"foedus.server.api.{name}", lambda _: pytest.fail("the file is read"))
+        with pytest.raises(MessageTooLarge, match="max_model_bytes"):
+            await typed(send(local.operator(), plan(), path))

@@ -1342,6 +1342,9 @@ MUTATIONS = {
     "counted-weights-accepted": Mutation(
         "weighting.require_usable_weights", "test_undeclared_weights_are_refused_whatever_their_values"
     ),
+    "fitted-statistics-accepted": Mutation(
+        "TorchTask.private_statistic", "test_a_statistic_stops_private_work_until_it_is_declared"
+    ),
     "counted-weights-applied": Mutation(
         "WeightRules.select",
         "test_counted_weights_that_the_rehearsal_misses_keep_the_sensitivity",

@@ -74,6 +74,7 @@ def _make_site(
 ) -> foedus.TorchTask:
     return foedus.TorchTask(
         name="study",
+        public_preprocessing=True,  # the data is public
         model=lambda: build_network(kind, data.tensors[0].shape[1], scaler, is_linear=is_linear),
         loss=lambda model, batch: compute_losses(kind, model, batch).mean(),
         train_data=lambda: data,

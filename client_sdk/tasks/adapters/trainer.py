@@ -98,7 +98,7 @@ def from_trainer(trainer: Any, *, name: str = "trainer", **options: Any) -> Torc
         "train_data": partial(_select, loaders, 0),
         "test_data": partial(_select, loaders, 1),
         "metrics": calls.metrics if calls.has_metrics else None,
-        "collate": _Collator(_open_training_loader(template, person).collate_fn, template.processing_class),
+        "collate": _Collator(_open_training_loader(template, person).collate_fn, _limit_tokenizer(template)),
         "optimizer": optimizer,
         "micro_batch_size": args.per_device_train_batch_size,
         "evaluation_batch_size": args.per_device_eval_batch_size,
@@ -118,6 +118,17 @@ class _Collator:
 
     def __call__(self, examples: list[Any]) -> Any:
         return self.collate(examples)
+
+
+def _limit_tokenizer(trainer: Any) -> Any:
+    """Return a copy of the trainer's tokenizer with the length to which TRL or the user's code has truncated texts."""
+    tokenizer = copy.deepcopy(trainer.processing_class)
+    latest = getattr(getattr(tokenizer, "backend_tokenizer", None), "truncation", None) or {}
+    if getattr(getattr(trainer.model, "config", None), "is_encoder_decoder", False):
+        latest = {}  # it may be that of the targets
+    if tokenizer is not None and (length := getattr(trainer.args, "max_length", None) or latest.get("max_length")):
+        tokenizer.model_max_length = length
+    return tokenizer
 
 
 def _build(source: Any, *, quiet: bool) -> Any:

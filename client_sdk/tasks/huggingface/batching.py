@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
@@ -124,11 +125,20 @@ class Collator:
 
     source: ModelSource
     max_length: int | None
+    has_target: bool = False
 
     @property
     def tokenizer(self) -> Any:
-        """The task's tokenizer, which is exported with the model, or None."""
-        return self.source.tokenizer
+        """A tokenizer for the exported model, which truncates and pads as the task does, or None."""
+        tokenizer = copy.deepcopy(self.source.tokenizer)
+        if tokenizer is None:
+            return None
+        tokenizer.model_max_length = self.max_length or self.source.max_length
+        if self.source.objective == "causal-lm":  # a prompt loses its beginning, and generation pads on the left
+            tokenizer.truncation_side = "left" if self.has_target else "right"
+        else:
+            tokenizer.padding_side, tokenizer.pad_token_id = "right", self.source.pad_id
+        return tokenizer
 
     def __call__(self, examples: Sequence[Example]) -> Example:
         return {key: self._merge(key, [example[key] for example in examples]) for key in examples[0]}

@@ -131,7 +131,7 @@ def huggingface_task(
         "metrics": PooledMetrics("multiclass", lambda: len(source.class_names)) if classifies else defaults.metrics,
         "labels": labels,
         "evaluation_loss": evaluation_loss,
-        "collate": Collator(source, max_length),
+        "collate": Collator(source, max_length, has_target=target is not None),
         "evaluation_batch_size": batch_limit,
         "examples_at_once": batch_limit,
         "person": PERSON_COLUMN if person else person,

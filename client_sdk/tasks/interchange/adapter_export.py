@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import re
 import warnings
 from collections.abc import Callable, Collection
 from pathlib import Path
@@ -19,7 +20,12 @@ from .modules import is_instance, list_new_tensors
 from .peft_names import AdapterNames
 
 BASE_FOLDER = "base"
+BASE_CONFIG = "base_config.json"  # transformers would take a folder with a config.json for a whole model
 QUANTISATION = "quantization_config.json"
+# The settings in which a base may differ from its origin. A difference in any other could change its outputs unnoticed.
+_HEAD_OR_TRAINING = re.compile(
+    r"^_|label|problem_type|pad_token|architectures|drop|use_cache|dtype|quantization|_config$"
+)
 
 
 def write_adapter(model: Any, folder: Path, final: Path, warn: Callable[[str], None]) -> tuple[Any, Path] | None:
@@ -37,6 +43,8 @@ def write_adapter(model: Any, folder: Path, final: Path, warn: Callable[[str], N
             file.rename(folder / file.name)
         nested.rmdir()
     base = model.get_base_model() if config.is_prompt_learning else model.unload()
+    if is_instance(base, "transformers", "PreTrainedModel"):
+        base.config.to_json_file(folder / BASE_CONFIG)
     if not (reason := _compare_with_origin(base, config, in_adapter)):
         if _is_quantised_on_loading(base):
             base.config.quantization_config.to_json_file(folder / QUANTISATION)
@@ -96,6 +104,7 @@ def _compare_with_origin(base: Any, config: Any, in_adapter: Collection[str | No
                 output_loading_info=True,
                 **_list_loading_options(base),
             )
+        saved = type(base.config).from_pretrained(origin, revision=config.revision or "main").to_dict()
     except (OSError, ValueError, RuntimeError):
         return f"the base {origin} cannot be loaded for comparison"
     drawn = set(list_new_tensors(report))
@@ -105,6 +114,8 @@ def _compare_with_origin(base: Any, config: Any, in_adapter: Collection[str | No
         for name, tensor in base.state_dict().items()
         if name not in in_adapter and (name in drawn or name not in theirs or not _is_equal(tensor, theirs[name]))
     ]
+    ours = base.config.to_dict()
+    different += (key for key, value in saved.items() if ours.get(key) != value and not _HEAD_OR_TRAINING.search(key))
     return f"the model differs from {origin} in {format_names(different)}" if different else ""
 
 

@@ -212,7 +212,12 @@ def _load_flower_module(task: Task, weights: Path) -> Any:
 def _find_tokenizer(task: Task) -> Any:
     collate = getattr(find_torch_task(task), "collate", None)
     tokenizer = getattr(task, "tokenizer", None) or getattr(collate, "tokenizer", None)
-    return tokenizer if hasattr(tokenizer, "save_pretrained") else None
+    if not hasattr(tokenizer, "save_pretrained"):
+        return None
+    for name in ("padding_side", "truncation_side", "model_input_names"):  # only the constructor's arguments are saved
+        if hasattr(tokenizer, name):
+            tokenizer.init_kwargs[name] = getattr(tokenizer, name)
+    return tokenizer
 
 
 def write_module(module: Any, folder: Path) -> None:

@@ -177,7 +177,7 @@ class RoundDescriptor:
             )
         trainable = self.exponents[: len(self.trainable_sizes)]
         if self.uses_distances and sum_distance_weights(self.trainable_sizes, trainable) > MAX_DISTANCE_WEIGHT:
-            raise ConfigError("the ranges in the round descriptor differ so much that a distance could overflow")
+            raise ConfigError("a distance could overflow: the model is too large, or its ranges differ too much")
 
     @property
     def sizes(self) -> tuple[int, ...]:

@@ -1,5 +1,7 @@
 """Along a run of the quickstart's plan, no patient loses more than the plan's ε. See ``replay.py`` for the method."""
 
+from dataclasses import replace
+
 import numpy as np
 import pytest
 import torch
@@ -29,7 +31,7 @@ def build_task(hospital, *, fits_scaler, blanked=None):
     def load(part):
         return TensorDataset(torch.tensor(scaler.transform(part.features_NF)), torch.tensor(part.disease_N).long())
 
-    return make_task(build_model, lambda: load(train), lambda: load(test))
+    return replace(make_task(build_model, lambda: load(train), lambda: load(test)), public_preprocessing=True)
 
 
 def measure_patients(patients, *, fits_scaler, **plan):

@@ -84,3 +84,12 @@ def test_the_command_needs_no_torch(check, tmp_path):
     code = "import sys; sys.modules['torch'] = None; from foedus.cli import main; main()"
     words = [sys.executable, "-c", code, "plan", "check", str(tmp_path / "plan.toml"), "--sites", "5"]
     assert subprocess.run(words, capture_output=True, text=True, check=True).stdout.startswith("study can run")
+
+
+@pytest.mark.parametrize(
+    ("rule", "num_values", "can_run"),
+    [("multi-krum", 2**30, True), ("multi-krum", 2**30 + 1, False), ("trimmed-mean", 2**30 + 1, True)],
+)
+def test_a_distance_rule_limits_the_size_of_the_model(check, rule, num_values, can_run):
+    result = check(f"--values={num_values}", rule=rule)
+    assert (result.exit_code == 0, "at most 1,073,741,824" in result.output) == (can_run, not can_run)
