@@ -116,7 +116,7 @@ class Program:
                 return self._bindings[modules[0], name]
             found = self._bindings[None, name]
             owner = next((one for one in around if isinstance(one, ast.ClassDef)), None)
-            own = [one for one in found if owner in self.list_ancestors(one)]
+            own = [one for one in found if owner and owner in self.list_ancestors(one)]
             return own if own and get_name(use.value) == "self" else found
         scope = self._find_owner(use, name)
         found = self._bindings[scope, name]
@@ -163,7 +163,8 @@ class Program:
                     pass
                 case _:
                     given, keywords = [], []
-            passed = {**dict(zip(names, given, strict=False)), **{one.arg: one.value for one in keywords}}
+            passed: dict[str | None, ast.expr] = dict(zip(names, given, strict=False))
+            passed |= {one.arg: one.value for one in keywords}
             if parameter is signature.vararg or parameter is signature.kwarg:
                 values += [*given[len(names) :], *(one for one in keywords if one.arg not in names)]
             else:
@@ -195,7 +196,7 @@ class Program:
                 return [parent]
             case ast.Starred():
                 return self._list_assigned(parent)
-        return [value] if (value := getattr(parent, "value", None)) else []
+        return [assigned] if (assigned := getattr(parent, "value", None)) else []
 
     def _list_results(self, function: Function) -> list[ast.AST]:
         if isinstance(function, ast.Lambda):

@@ -213,7 +213,8 @@ class _Search:
 
     def _list_loops(self, node: ast.AST) -> list[ast.AST]:
         loops = [one for one in self._program.list_ancestors(node) if one not in self._program.running]
-        return [one.iter for one in loops if isinstance(one, ast.For)][-1:]
+        iterables: list[ast.AST] = [one.iter for one in loops if isinstance(one, ast.For)]
+        return iterables[-1:]
 
     def _reduces_rows(self, call: ast.Call) -> bool:
         """Return whether a reduction is over the first dimension, and not within groups such as patients."""
