@@ -20,7 +20,7 @@ _LOWER = _compile(
     """
     loss losses log_loss err errors? cost [nr]?mse n?rmse r?msle rmsd rmspe n?mae medae [sw]?mape wape mase
     nll b?ce cross_entropy xent perplexity ppl bp[bcd] bits_per deviance brier hinge huber pinball crps
-    kld? divergence wer cer eer ece fpr fnr false_(?:positive|negative)s? misclassification regret
+    kld? divergence wer cer eer ece fpr fnr false_(?:positive|negative|alarm)s? misclassification regret
     fid lpips hausdorff hd95 assd
     """
 )

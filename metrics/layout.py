@@ -23,7 +23,8 @@ from .ranks import NUM_COARSE_BINS, NUM_SKETCH_ROWS, Floats, Integers
 Kind = Literal["binary", "multiclass", "multilabel", "segmentation", "multilabel-segmentation", "regression"]
 
 CLASSIFICATION_METRICS = ("accuracy", "precision", "recall", "specificity", "f1", "auc", "ece")
-SEGMENTATION_METRICS = ("dice", "iou", "precision", "recall")
+FALSE_ALARMS = "false_alarm_rate"
+SEGMENTATION_METRICS = ("dice", FALSE_ALARMS, "iou", "precision", "recall")
 REGRESSION_METRICS = ("mae", "mse")  # means over examples, which need no counts
 R2 = "clipped_r2"  # a protected evaluation releases the statistics of a regression under this name
 NUM_REGRESSION_COUNTERS = 78
@@ -56,7 +57,7 @@ class CountLayout:
         calibration: Whether there are counts by predicted probability.
         noisy: Whether the counts are differentially private.
         num_models: 2 in a personalised run that also evaluates the global model.
-        rates: Whether a segmentation has IoU, precision and recall besides Dice.
+        rates: Whether a segmentation has IoU, precision and recall besides Dice and false alarms.
     """
 
     kind: Kind
@@ -89,7 +90,7 @@ class CountLayout:
     @property
     def scan_metrics(self) -> tuple[str, ...]:
         """The metrics of a segmentation, each of which has a section."""
-        return SEGMENTATION_METRICS if self.rates else ("dice",)
+        return SEGMENTATION_METRICS if self.rates else ("dice", FALSE_ALARMS)
 
     @property
     def num_curves(self) -> int:
@@ -153,7 +154,7 @@ class CountLayout:
     def restrict(self, names: Iterable[str], *, noisy: bool) -> CountLayout | None:
         """Return the smallest layout that gives the named metrics, or None if they need no counts."""
         wanted = {name.removeprefix(GLOBAL_PREFIX) for name in COUNTED_NAMES.intersection(names, self.metrics)}
-        rates = self.rates and wanted != {"dice"}
+        rates = self.rates and not wanted <= {"dice", FALSE_ALARMS}
         layout = replace(self, ranks="auc" in wanted, calibration="ece" in wanted, noisy=noisy, rates=rates)
         return layout if wanted and layout.size <= _MAX_MASKED else None
 

@@ -15,10 +15,11 @@ import numpy as np
 
 from ..core.counts.intervals import Interval, average_intervals, estimate_rate, estimate_score
 from .curves import Curve, Fit, denoise, estimate_auc, list_thresholds, to_probability
-from .layout import MAX_CURVES, NUM_CALIBRATION_BINS, OFFSET_STEPS, CountLayout
+from .layout import FALSE_ALARMS, MAX_CURVES, NUM_CALIBRATION_BINS, OFFSET_STEPS, CountLayout
 from .predictions import tabulate_matrix
 from .ranks import Floats, compute_sketch_auc
 from .risks import compare_rates, estimate_excess_loss, estimate_rate_ratio, estimate_slope
+from .segmentation import is_measured
 
 TP, FP, FN, TN = range(4)
 
@@ -120,7 +121,9 @@ class Performance:
             num_scans, squares, _ = self._sections["totals"]
             cluster_size = max(1.0, squares / max(1.0, min(num_scans, self.num_examples or num_scans)))
         sums_3, deviation_3 = (one[metric][row] / OFFSET_STEPS for one in (self._sections, self._noise))
-        return estimate_score(sums_3, deviation_3**2, cluster_size)
+        return (
+            estimate_score(sums_3, deviation_3**2, cluster_size) if is_measured(metric, sums_3, deviation_3) else None
+        )
 
     def estimate_fixed_mask(self) -> Interval | None:
         """Return the Dice of each site's best fixed mask, with an interval for the noise alone.
@@ -175,7 +178,7 @@ class Performance:
             if not self.layout.is_segmentation:
                 share = self._scale * counts_C[index] / max(1.0, self.table_C4[index].sum())
                 row["share"] = min(1.0, max(0.0, float(share)))
-            for name, metric in names.items():
+            for name, metric in (names | {FALSE_ALARMS: FALSE_ALARMS}).items():
                 if metric in self.layout.metrics and (found := self.estimate_class(metric, index)):
                     row[name] = found.to_json()
             if with_thresholds and index in self._fits:
@@ -217,7 +220,7 @@ class Performance:
         if accuracy := self.estimate_accuracy():
             intervals["accuracy"] = accuracy.to_json()
         for name, value in metrics.items():
-            if name in (*_RATES, "f1", "dice", "auc") and (found := self.estimate(name)):
+            if name in (*_RATES, "f1", "dice", FALSE_ALARMS, "auc") and (found := self.estimate(name)):
                 # A macro average counts an undefined rate as 0, which the interval must allow for.
                 low = max(0.0, found.low - max(0.0, found.value - value))
                 intervals[name] = Interval(value, min(low, value), max(found.high, value)).to_json()

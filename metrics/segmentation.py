@@ -1,14 +1,17 @@
 """The metrics of each scan, and the Dice of the best mask that ignores the image.
 
 Shape suffixes: S scans, C structures, 3 their TP, FP and FN, R the mean over structures and then each of them,
-V points of the grid, B bytes of a mask, M masks, K sizes of a mask.
+V points of the grid, B bytes of a mask, M masks, K sizes of a mask, N voxels.
 """
 
 from __future__ import annotations
 
+from typing import Any
+
 import numpy as np
 import numpy.typing as npt
 
+from .layout import FALSE_ALARMS
 from .ranks import Booleans, Floats, Integers
 
 Masks = npt.NDArray[np.uint8]
@@ -16,17 +19,27 @@ Masks = npt.NDArray[np.uint8]
 NUM_POINTS = 1 << 15  # of the grid on which scans of any size are compared
 _SIZES_K = np.unique(np.rint(2 ** np.linspace(0, 15, 121))).astype(np.int64)
 _MASKS_AT_ONCE = 256
+_MIN_DEVIATIONS = 3  # a smaller noisy number of scans may be 0
+
+
+def choose_classes(scores_NC: npt.NDArray[np.floating[Any]]) -> Integers:
+    """Return the class with the highest score. A single score is the log-odds of class 1."""
+    return scores_NC.argmax(axis=1) if scores_NC.shape[1] > 1 else (scores_NC[:, 0] > 0).astype(np.int64)
 
 
 def score_scans(overlaps_SC3: Integers, metric: str) -> Floats:
     """Return a metric of each scan, [S, R].
 
-    As in MONAI, it is NaN for a structure that the label lacks. Only precision counts a prediction of it, as 0.
+    As in MONAI, precision is NaN for a structure that the prediction lacks, and the other overlaps for one that the
+    label lacks. Only the latter can be a false alarm, for which one voxel is enough.
     """
     hits_SC, false_SC, missed_SC = np.moveaxis(overlaps_SC3, -1, 0)
-    of_false, of_missed = {"dice": (0.5, 0.5), "iou": (1, 1), "precision": (1, 0), "recall": (0, 1)}[metric]
-    values_SC = hits_SC / np.maximum(hits_SC + of_false * false_SC + of_missed * missed_SC, 1)
-    counts_SC = hits_SC + missed_SC + (metric == "precision") * false_SC > 0
+    counts_SC = hits_SC + (false_SC if metric == "precision" else missed_SC) > 0
+    if metric == FALSE_ALARMS:
+        values_SC, counts_SC = ~counts_SC & (false_SC > 0), ~counts_SC
+    else:
+        of_false, of_missed = {"dice": (0.5, 0.5), "iou": (1, 1), "precision": (1, 0), "recall": (0, 1)}[metric]
+        values_SC = hits_SC / np.maximum(hits_SC + of_false * false_SC + of_missed * missed_SC, 1)
     with np.errstate(invalid="ignore"):
         mean_S = values_SC.sum(axis=1) / counts_SC.sum(axis=1)
     return np.column_stack([mean_S, np.where(counts_SC, values_SC, np.nan)])
@@ -35,6 +48,11 @@ def score_scans(overlaps_SC3: Integers, metric: str) -> Floats:
 def sum_scores(values_SR: Floats) -> Floats:
     """Return the sums of x, 1 - x and x (1 - x), [R, 3]. They give the mean of the scores and their variance."""
     return np.asarray(np.nansum([values_SR, 1 - values_SR, values_SR * (1 - values_SR)], axis=1).T)
+
+
+def is_measured(metric: str, sums_3: Floats, deviation_3: Floats) -> bool:
+    """Return whether sums give a metric. Often no scan lacks a structure, and its false alarms are then pure noise."""
+    return metric != FALSE_ALARMS or bool(sums_3[:2].sum() > _MIN_DEVIATIONS * np.hypot(*deviation_3[:2]))
 
 
 def locate_points(shape: tuple[int, ...]) -> Integers:

@@ -14,6 +14,7 @@ from .layout import MAX_CURVES, NUM_CALIBRATION_BINS, OFFSET_STEPS, CountLayout
 from .performance import list_present
 from .predictions import tabulate_matrix
 from .ranks import Floats, compute_sketch_auc, measure_ties
+from .segmentation import is_measured
 
 _NUM_RESAMPLES = 32
 _SIGNIFICANT = 2.0  # standard deviations of the noise above which a bin of the calibration curve counts as filled
@@ -64,11 +65,14 @@ def average_defined(values_C: Floats) -> float:
     return float(defined.mean()) if len(defined) else math.nan
 
 
-def _summarise_scans(layout: CountLayout, sections: Sections) -> Summary:
+def _summarise_scans(layout: CountLayout, sections: Sections, noise: Sections) -> Summary:
     metrics, per_class = {}, {}
     for name in layout.scan_metrics:
         means = [
-            hits / (hits + misses) if hits + misses else None for hits, misses, _ in sections[name].clip(0).tolist()
+            hits / (hits + misses) if hits + misses and is_measured(name, *sums) else None
+            for (hits, misses, _), *sums in zip(
+                sections[name].clip(0).tolist(), sections[name], noise[name], strict=True
+            )
         ]
         metrics[name] = math.nan if means[0] is None else means[0]
         per_class[name] = [None] * layout.indices.start + means[1:]
@@ -78,7 +82,7 @@ def _summarise_scans(layout: CountLayout, sections: Sections) -> Summary:
 
 def _summarise_model(layout: CountLayout, sections: Sections, noise: Sections) -> Summary:
     if layout.is_segmentation:
-        return _summarise_scans(layout, sections)
+        return _summarise_scans(layout, sections, noise)
     rates = _compute_rates(layout, sections["table"])
     metrics = {name: _average_classes(layout, name, values_C, rates["f1"]) for name, values_C in rates.items()}
     tables: dict[str, Any] = {}

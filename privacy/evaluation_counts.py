@@ -8,15 +8,16 @@ from functools import lru_cache
 
 import numpy as np
 
-from ..metrics.layout import OFFSET_STEPS, CountLayout
+from ..metrics.layout import FALSE_ALARMS, OFFSET_STEPS, CountLayout
 from ..metrics.predictions import CountedMetrics, Predictions
 from ..metrics.ranks import Floats, Integers
 
 # Relative squared norm of each section. A histogram has many bins, so it needs more of the budget than a table.
 _SHARES = {"table": 1.0, "calibration": 1.0, "ranks": 3.0}
 _OFFSET_WEIGHT = 10.0  # a probability is at most 0.05 from the centre of its bin
-# The same for a segmentation, whose structures share the rest.
-_FIXED_MASK_SHARE, _MEAN_SHARE = 0.375, 0.375
+# The same for a segmentation, where they add up to 1. A pair is for the mean and for all structures together. One
+# person's scans can fill every section, since some may have a structure that others lack.
+_FIXED_MASK_SHARE, _OVERLAP_SHARES, _ALARM_SHARES = 1 / 3, (1 / 3, 1 / 6), (1 / 18, 1 / 9)
 _SCORE_WEIGHTS = np.sqrt([1, 1, 8])  # x² + (1 - x)² + 8 x² (1 - x)² is at most 1, so the variance costs nothing
 
 
@@ -73,9 +74,9 @@ def _weigh_scans(layout: CountLayout, weights_K: Floats) -> None:
     for sections in layout.split(weights_K):
         sections["fixed_mask"] *= math.sqrt(_FIXED_MASK_SHARE)
         for name in layout.scan_metrics:
-            sections[name] *= _SCORE_WEIGHTS / math.sqrt(len(layout.scan_metrics))
-            sections[name][0] *= math.sqrt(_MEAN_SHARE)
-            sections[name][1:] *= math.sqrt((1 - _FIXED_MASK_SHARE - _MEAN_SHARE) / len(layout.indices))
+            shares = _ALARM_SHARES if name == FALSE_ALARMS else np.divide(_OVERLAP_SHARES, len(layout.scan_metrics) - 1)
+            sections[name][0] *= _SCORE_WEIGHTS * math.sqrt(shares[0])
+            sections[name][1:] *= _SCORE_WEIGHTS * math.sqrt(shares[1] / len(layout.indices))
 
 
 def _weigh_classes(layout: CountLayout, weights_K: Floats) -> None:

@@ -16,6 +16,7 @@ import numpy.typing as npt
 from ...core.name_lookup import nearest
 from ...errors import ConfigError
 from ...metrics.layout import (
+    FALSE_ALARMS,
     MAX_CLASSES,
     MAX_CURVES,
     REGRESSION,
@@ -27,7 +28,7 @@ from ...metrics.layout import (
 from ...metrics.predictions import CountedMetrics, Predictions
 from ...metrics.ranks import Booleans, Floats, Integers, compute_exact_auc
 from ...metrics.reported import flatten_metrics
-from ...metrics.segmentation import locate_points, pack_masks
+from ...metrics.segmentation import choose_classes, locate_points, pack_masks
 from ...metrics.summary import average_defined, summarise
 from .batchwise_metrics import BatchwiseMetrics
 
@@ -45,7 +46,8 @@ class PooledMetrics(BatchwiseMetrics[Predictions, CountedMetrics]):
         task = TorchTask(..., metrics=PooledMetrics("multiclass", 10))
 
     Classification reports "accuracy", "precision", "recall", "specificity", "f1", "auc" and "ece". Segmentation reports
-    "dice", "iou", "precision" and "recall". Regression reports "mae" and "mse". See docs/guides/evaluation.md.
+    "dice", "iou", "precision", "recall" and "false_alarm_rate". Regression reports "mae" and "mse". See
+    docs/guides/evaluation.md.
 
     The definitions are scikit-learn's, with ``zero_division=0`` and a threshold of 0.5. Several classes give macro
     averages. Multi-label "accuracy" needs every label to be right. "auc" is one-vs-rest, and is omitted beyond 64
@@ -147,6 +149,8 @@ class PooledMetrics(BatchwiseMetrics[Predictions, CountedMetrics]):
             means = {
                 name: average_defined(predictions.score_scans(self.layout, name)[:, 0]) for name in self.layout.metrics
             }
+            if np.isnan(means[FALSE_ALARMS]):  # every scan has every structure, which is no reason for a warning
+                del means[FALSE_ALARMS]
             return CountedMetrics(means, self.layout, [predictions])
         unranked = replace(self.layout, ranks=False)
         metrics = summarise(unranked, join_sections([*predictions.count(unranked).values()]).astype(np.float64)).metrics
@@ -208,7 +212,7 @@ class PooledMetrics(BatchwiseMetrics[Predictions, CountedMetrics]):
         layout = self.layout
         number, has_channel = layout.num_classes, scores.ndim > 1 and scores.shape[1] == layout.num_classes
         if scores.size == labels.size and number == (1 if layout.is_multilabel else 2):
-            is_one_hot = has_channel and number == 2 and scores.ndim == 2 and not layout.is_segmentation
+            is_one_hot = has_channel and number == 2 and (scores.ndim > 2) == layout.is_segmentation
             if not is_one_hot and scores.squeeze().shape == labels.squeeze().shape:
                 return scores.reshape(-1, 1), labels.reshape(-1, 1)
         if has_channel:
@@ -227,15 +231,15 @@ class PooledMetrics(BatchwiseMetrics[Predictions, CountedMetrics]):
     def _reduce_classes(self, scores_NC: Floats, labels_N: Integers, chosen_N1: Floats | None) -> Predictions:
         layout, number = self.layout, self.layout.num_classes
         if scores_NC.shape[1] == 1:
-            odds_N = self._to_log_odds(scores_NC[:, 0])
-            odds_NC = scores_NC = np.stack([-odds_N, odds_N], axis=1)
+            scores_NC = self._to_log_odds(scores_NC)
+            odds_NC = np.hstack([-scores_NC, scores_NC])
         elif layout.is_segmentation:
             odds_NC = scores_NC
         else:
             odds_NC = _compare_to_rest(scores_NC) if self.scores == "logits" else self._to_log_odds(scores_NC)
         # A NaN counts as the worst prediction. Leaving it out would reward a model for failing on hard examples.
         invalid_N = np.asarray(np.isnan(odds_NC).any(axis=1))
-        predicted_N = scores_NC.argmax(axis=1) if chosen_N1 is None else chosen_N1[:, 0].astype(np.int64)
+        predicted_N = choose_classes(scores_NC) if chosen_N1 is None else chosen_N1[:, 0].astype(np.int64)
         predicted_N = np.where(invalid_N, (labels_N + 1) % number, predicted_N)
         correct_N = predicted_N == labels_N
         totals_3 = np.array([len(labels_N), correct_N.sum(), invalid_N.sum()])

@@ -31,7 +31,8 @@ from ...core.files import storage_errors
 from ...core.overwrite import check_output, write_output
 from ...core.spreadsheet import format_csv
 from ...errors import ConfigError
-from .folder import IMAGES, NIFTI, Floats, Scan, list_files, list_scans, read_image, read_volume
+from ...metrics.segmentation import choose_classes
+from .folder import IMAGES, NIFTI, Floats, Scan, list_images, list_scans, read_image, read_volume
 from .task import Pipeline, SegmentationTask
 
 Mask = npt.NDArray[Any]
@@ -67,11 +68,15 @@ def write_masks(
         held_out = set(pipeline.split(list(scans.values()))[1]) if scans else set()
         paths = {name: out / f"{name}.nii.gz" for name in images}
         outputs = [*paths.values(), *[out / SCORES] * bool(scans)]
-        _check_outputs(outputs, [*images.values(), *(scan.label for scan in scans.values())], overwrite=overwrite)
+        _check_outputs(
+            outputs,
+            [*(files[0] for files in images.values()), *(scan.label for scan in scans.values())],
+            overwrite=overwrite,
+        )
         for name in track(list(images)):
             image_CXYZ, affine = read_image(images[name], pipeline.channels)
             mask_XYZ = predict_mask(pipeline, module, image_CXYZ, affine, task.checked_device)
-            write_output(paths[name], _encode(mask_XYZ, images[name]), overwrite=overwrite, mode=0o600)
+            write_output(paths[name], _encode(mask_XYZ, images[name][0]), overwrite=overwrite, mode=0o600)
             if scan := scans.get(name):
                 label_XYZ, part = read_volume(scan.label)[0][0].round(), "held-out" if scan in held_out else "training"
                 for number, structure in enumerate(pipeline.labels[1:], 1):
@@ -99,12 +104,12 @@ def _load_task(entry: str, home: Path) -> SegmentationTask:
     return task
 
 
-def _list_inputs(pipeline: Pipeline, source: Path) -> tuple[dict[str, Path], dict[str, Scan]]:
-    """Return the images by name, and the scans among them that have labels."""
+def _list_inputs(pipeline: Pipeline, source: Path) -> tuple[dict[str, tuple[Path, ...]], dict[str, Scan]]:
+    """Return each image's files by name, and the scans among them that have labels."""
     if (source / IMAGES).is_dir():
         scans = {scan.name: scan for scan in list_scans(source, pipeline.labels, pipeline.channels)}
-        return {name: scan.image for name, scan in scans.items()}, scans
-    return list_files(source) if source.is_dir() else {NIFTI.sub("", source.name): source}, {}
+        return {name: scan.images for name, scan in scans.items()}, scans
+    return list_images(source, pipeline.channels) if source.is_dir() else {NIFTI.sub("", source.name): (source,)}, {}
 
 
 def _check_outputs(outputs: list[Path], inputs: list[Path], *, overwrite: bool) -> None:
@@ -119,15 +124,17 @@ def _check_outputs(outputs: list[Path], inputs: list[Path], *, overwrite: bool) 
 
 @torch.no_grad()
 def predict_mask(pipeline: Pipeline, module: nn.Module, image_CXYZ: Floats, affine: Floats, device: Any) -> Mask:
-    """Return each voxel's class. The logits are interpolated to the scan's grid one class at a time, to save memory."""
+    """Return each voxel's class. The logits are interpolated to the scan's grid one slice at a time, to save memory."""
     image, model_affine = pipeline.prepare(image_CXYZ, affine)
     logits_CXYZ = pipeline.segment(module, image[None].to(device))[0].float().cpu().numpy()
     shape, matrix = image_CXYZ.shape[1:], np.linalg.solve(model_affine, affine)
-    mask_XYZ, best_XYZ = np.zeros(shape, np.min_scalar_type(len(logits_CXYZ))), np.full(shape, -np.inf, np.float32)
-    for number, logits_XYZ in enumerate(logits_CXYZ):
-        own_XYZ = ndimage.affine_transform(logits_XYZ, matrix, output_shape=shape, order=1, mode="nearest")
-        mask_XYZ[own_XYZ > best_XYZ] = number
-        np.maximum(best_XYZ, own_XYZ, out=best_XYZ)
+    if np.isnan(logits_CXYZ).any():
+        raise ConfigError("the network returns NaN for a scan", hint="check the task's normalize, and the model")
+    mask_XYZ = np.zeros(shape, np.min_scalar_type(len(logits_CXYZ)))
+    for x, mask_YZ in enumerate(mask_XYZ):
+        grid = matrix[:3, :3], matrix[:3, 3] + x * matrix[:3, 0], (1, *shape[1:])
+        slices = [ndimage.affine_transform(one, *grid, order=1, mode="nearest").ravel() for one in logits_CXYZ]
+        mask_YZ.flat = choose_classes(np.column_stack(slices))
     return mask_XYZ
 
 

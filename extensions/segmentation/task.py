@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -17,8 +18,12 @@ from torch import Tensor, nn
 
 from ...client_sdk.config.data_rules import InvalidRecords
 from ...client_sdk.data.people.split import split_records
+from ...client_sdk.dpsgd.gradients.model_state import ModelState
 from ...client_sdk.tasks.pooled_metrics import PooledMetrics
 from ...client_sdk.tasks.torch_task import TorchTask
+from ...client_sdk.training.batch_types import batch_leaves, map_batch
+from ...client_sdk.training.rng import isolated_randomness
+from ...client_sdk.training.trainer import module_mode
 from ...core.class_names import Names
 from ...errors import ConfigError
 from .folder import Floats, Scan, list_scans, read_image, read_volume
@@ -65,33 +70,73 @@ class Pipeline:
         # A MetaTensor would slow every layer down.
         steps += [transforms.ToTensord(KEYS, track_meta=False), transforms.SelectItemsd(KEYS)]
         num_cached = int((np.cumsum([self._count_bytes(scan) for scan in scans]) <= CACHE_BYTES).sum())
-        files = [{"image": str(scan.image), "label": str(scan.label)} for scan in scans]
+        keys = ["label", "image", *(f"image {number}" for number in range(1, len(self.channels)))]
+        files = [dict(zip(keys, map(str, (scan.label, *scan.images)), strict=False)) for scan in scans]
         dataset = CacheDataset(files, transforms.Compose(steps), num_cached, progress=False)
         dataset.patient_id = [self.patient(scan.name) for scan in scans]
         return dataset
 
     def _count_bytes(self, scan: Scan) -> float:
-        file: Any = nibabel.load(scan.image)
+        file: Any = nibabel.load(scan.images[0])
         volume = np.prod(file.shape[:3]) * abs(np.linalg.det(file.affine))
         return float(4 * (len(self.channels) + 1) * volume / np.prod(self.spacing))
 
     def _load(self, files: dict[str, str]) -> dict[str, Tensor]:
-        image_CXYZ, affine = read_image(Path(files["image"]), self.channels)
-        label = self._resample(read_volume(Path(files["label"]))[0].round(), affine, "nearest")
+        label_path, *paths = map(Path, files.values())
+        image_CXYZ, affine = read_image(paths, self.channels)
+        label = self._resample(read_volume(label_path)[0].round(), affine, "nearest")
         return {"image": self.prepare(image_CXYZ, affine)[0], "label": label.as_tensor()}
 
     def prepare(self, image_CXYZ: Floats, affine: Floats) -> tuple[Tensor, Floats]:
         """Return an image as the model takes it, and its affine."""
         image = self._resample(image_CXYZ, affine, "bilinear")
-        return torch.as_tensor(self.normalize(image.as_tensor())).as_subclass(Tensor), image.affine.numpy()
+        return self._normalize(image.as_tensor()), image.affine.numpy()
+
+    def _normalize(self, image: Tensor) -> Tensor:
+        return torch.as_tensor(self.normalize(image)).as_subclass(Tensor)
 
     def _resample(self, values_CXYZ: Floats, affine: Floats, mode: str) -> MetaTensor:
         oriented = transforms.Orientation("RAS", labels=None)(MetaTensor(values_CXYZ, affine=torch.tensor(affine)))
         return transforms.Spacing(self.spacing, mode=mode)(oriented)
 
-    def segment(self, model: nn.Module, images: Tensor) -> Any:
-        """Return the logits of whole scans."""
-        return sliding_window_inference(images, self.patch_size, WINDOWS_AT_ONCE, model, mode="gaussian")
+    def segment(self, model: nn.Module, images: Tensor) -> Tensor:
+        """Return the logits of whole scans. Raise ConfigError unless they are one tensor that suits the labels."""
+        logits = sliding_window_inference(images, self.patch_size, WINDOWS_AT_ONCE, model, mode="gaussian")
+        if not isinstance(logits, Tensor):
+            hint = "let forward return only the final output unless self.training is set"
+            raise ConfigError("the network has several outputs in evaluation mode", hint=hint)
+        if max(2, logits.shape[1]) != len(self.labels):
+            hint = "give it one for each label, including the background"
+            raise ConfigError(f"the network has {logits.shape[1]} output channels for {list(self.labels)}", hint=hint)
+        return logits
+
+    @torch.no_grad()
+    def find_heads(self, module: nn.Module) -> Any:
+        """Return a training output without its values if it has the heads of deep supervision, or else None."""
+        state = ModelState(module.cpu(), parameters=False)  # the model function may return the same module every time
+        with isolated_randomness(0, torch.device("cpu")), module_mode(module, training=False):
+            patch = self._normalize(torch.rand(len(self.channels), *self.patch_size))
+            logits = self.segment(module, patch[None])
+            outputs = module.train()(torch.stack([patch, patch]))
+        state.restore()
+        shapes = [getattr(one, "shape", ()) for one in batch_leaves(outputs)]
+        if (isinstance(outputs, Tensor) and outputs.ndim == 5) or any(
+            one[-4:-3] != logits.shape[1:2] for one in shapes
+        ):
+            return None
+        return map_batch(lambda head: head.to("meta"), outputs)
+
+    def fill_heads(self, heads: Any, logits: Tensor, labels: Tensor) -> tuple[Any, Tensor]:
+        """Return a scan's logits in the place of every head, and its labels. The sizes keep the heads' ratios."""
+        coarsest = np.min([head.shape[-3:] for head in batch_leaves(heads)], axis=0)
+        scale = np.ceil(coarsest * logits.shape[2:] / self.patch_size) / coarsest
+
+        def resize(values: Tensor, shape: Sequence[int]) -> Tensor:
+            size = np.rint(scale * shape[-3:]).astype(int).tolist()
+            resized: Tensor = nn.functional.interpolate(values, size, mode="nearest-exact")
+            return torch.stack([resized] * shape[1], dim=1) if len(shape) == 6 else resized
+
+        return map_batch(lambda head: resize(logits, head.shape), heads), resize(labels, self.patch_size)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -106,7 +151,7 @@ def segmentation_task(
     folder: str | Path | None,
     *,
     model: Callable[[], nn.Module],
-    criterion: Callable[[Tensor, Tensor], Tensor],
+    criterion: Callable[[Any, Tensor], Tensor],
     labels: Sequence[str],
     channels: Sequence[str],
     spacing: Sequence[float],
@@ -126,8 +171,10 @@ def segmentation_task(
     Args:
         name: Name by which plans refer to the task.
         folder: The site's folder with ``imagesTr`` and ``labelsTr``. It is read on first use; a researcher needs none.
-        model: Builds a network that maps a batch of patches to one logit for each class and voxel.
+        model: Builds a network that maps a batch of patches to one logit for each class and voxel. With one
+            structure, a single logit is enough.
         criterion: ``criterion(logits, labels)`` returns the mean loss. The labels have one channel of class numbers.
+            With deep supervision, it gets all heads. For held-out scans, each of them is the final output.
         labels: The name of each value in the label files, starting with the background.
         channels: The name of each channel of an image, such as ``["CT"]`` or ``["T2", "ADC"]``.
         spacing: The size of a voxel in millimetres, to which each scan is resampled after it is oriented to RAS.
@@ -157,16 +204,30 @@ def segmentation_task(
         scans = pipeline.open(root, held_out=False)
         return DataLoader(scans, batch_size=batch_size, shuffle=len(scans) > 0)
 
-    return SegmentationTask(
+    @cache
+    def find_heads() -> Any:
+        return pipeline.find_heads(task.fresh())
+
+    def test_data() -> DataLoader:
+        scans = pipeline.open(root, held_out=True)
+        find_heads()  # before the evaluation, which may be traced, and may pass over errors
+        return DataLoader(scans, batch_size=1)
+
+    def evaluation_loss(model: nn.Module, batch: Any) -> Tensor:
+        heads, pair = find_heads(), predict(model, batch)
+        return criterion(*(pair if heads is None else pipeline.fill_heads(heads, *pair)))
+
+    task = SegmentationTask(
         name=name,
         model=model,
         loss=lambda model, batch: criterion(model(batch["image"]), batch["label"]),
         train_data=train_data,
-        test_data=lambda: DataLoader(pipeline.open(root, held_out=True), batch_size=1),
-        evaluation_loss=lambda model, batch: criterion(*predict(model, batch)),
+        test_data=test_data,
+        evaluation_loss=evaluation_loss,
         metrics=PooledMetrics("segmentation", len(labels), predict=predict),
         labels=labels,
         person="patient_id",
         pipeline=pipeline,
         **options,
     )
+    return task

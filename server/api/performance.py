@@ -24,6 +24,7 @@ _RATES = {
     "specificity": "Specificity",
     "precision": "Precision",
     "dice": "Dice",
+    "false_alarm_rate": "False alarms",
     "auc": "AUC",
 }
 

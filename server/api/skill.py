@@ -15,6 +15,7 @@ LEAST_SHARE = 0.1  # of the possible gain over a constant; for an AUC, that is 0
 USEFUL_SHARE = 0.2  # an interval that reaches this allows a useful model
 MOSTLY = 0.5  # the sensitivity below which a class is mostly missed
 RARE_SHARE = 1 / 3  # the true risk of a rarer outcome is mostly below 0.5, even among its cases
+FALSE_ALARMS = "false_alarm_rate"
 _MAX_MISSED_HIGH = 0.75  # a class whose interval reaches further has too few examples to tell
 
 
@@ -146,6 +147,27 @@ def describe_missed(round: Json) -> tuple[tuple[str, ...], list[str], bool]:
     if unknown := [name for name in dict.fromkeys([*low, *wide]) if name not in missed]:
         sentences.append(f"There are too few examples to tell whether it finds {_join(unknown)}.")
     return tuple(missed), sentences, bool(unknown)
+
+
+def describe_false_alarms(round: Json) -> tuple[tuple[str, ...], list[str]]:
+    """Return the structures that a model marks in most scans that lack them, and a sentence with the worst rate."""
+    rows = [row for row in get_performance(round).get("classes", ()) if FALSE_ALARMS in row]
+    rates = {name_class(round, row["index"]): row[FALSE_ALARMS] for row in rows}
+    if not rates:
+        return (), []
+    worst = max(rates, key=lambda name: (rates[name]["low"], rates[name]["value"]))
+    marked = [name for name, rate in rates.items() if rate["value"] > MOSTLY and rate["low"] > 1 - _MAX_MISSED_HIGH]
+    sentences = [f"It often marks {_join(marked)} where there is none."] * bool(marked)
+    return tuple(marked), [
+        *sentences,
+        f"In scans without {worst}, its false alarm rate is {format_interval(rates[worst])}.",
+    ]
+
+
+def marks_healthy_scans(round: Json) -> bool:
+    """Return whether a model clearly marks each structure in most scans that lack it."""
+    rows = get_performance(round).get("classes", ())
+    return bool(rows) and all(row.get(FALSE_ALARMS, {}).get("low", 0) > MOSTLY for row in rows)
 
 
 def name_class(round: Json, index: int) -> str:

@@ -6,13 +6,14 @@ from ...core.site_names import format_sites
 from ...metrics.labels import list_private_sites
 from .calibration import judge_calibration, list_sites
 from .gain import Json, map_evaluators
-from .skill import describe_missed, get_performance
+from .skill import FALSE_ALARMS, describe_missed, get_performance
 
 _CLASSIFIERS = ("binary", "multiclass", "multilabel", "")  # without counts, the kind of model is unknown
 _SUBJECTS = {
     "constant": "the gain over a constant (such as the majority class)",
     "calibration": "calibration",
     "classes": "missed classes",
+    "false_alarms": "false alarms in healthy scans",
     "sites": "single sites",
 }
 
@@ -28,6 +29,7 @@ def describe_unchecked(run: Json, round: Json) -> tuple[tuple[str, ...], list[st
         "constant": "skill" not in performance,
         "calibration": kind in _CLASSIFIERS and not performance.get("risks") and not has_rates,
         "classes": kind != "regression" and not classes,
+        "false_alarms": kind.endswith("segmentation") and not any(FALSE_ALARMS in row for row in classes),
         "sites": has_sites and not is_masked and "unclear_sites" not in performance,
     }
     sentences = []

@@ -19,12 +19,15 @@ from .calibration import describe_miscalibrated_sites, judge_calibration, list_s
 from .defences import read_missing_defences
 from .gain import Estimate, Json, Threshold, allows_gain, find_sign, has_gain, map_evaluators, read_estimate
 from .skill import (
+    FALSE_ALARMS,
     compare_with_constant,
+    describe_false_alarms,
     describe_missed,
     format_interval,
     get_performance,
     has_excess_loss,
     has_rare_outcome,
+    marks_healthy_scans,
 )
 from .unchecked import describe_unchecked
 
@@ -72,13 +75,14 @@ class RunVerdict:
             It is also None for a model that ranks better than chance, but has a higher log loss than a constant.
         missed_classes: The classes of which the model finds less than half of the examples. A rare outcome that only
             needs another threshold is not listed.
+        false_alarms: The structures that a segmentation marks in most of the scans that lack them.
         calibrated: Whether the predicted probabilities match the observed rates, or None if the metrics cannot tell.
         missing_sites: The sites of the run that the figures do not cover.
         failing_sites: The sites at which the model is clearly of no use. Masked metrics cannot show them.
         miscalibrated_sites: The sites at which the mean risk of a binary classifier is far from the observed rate.
         mismatched_sites: The sites whose columns differ grossly from the model's scale, as with another unit.
         unchecked: The checks that were impossible or too imprecise: "last_model" (it was not evaluated), "constant",
-            "calibration", "classes" and "sites".
+            "calibration", "classes", "false_alarms" and "sites".
     """
 
     status: str
@@ -94,6 +98,7 @@ class RunVerdict:
     missing_defences: Mapping[str, str] = field(default_factory=dict)
     beats_constant: bool | None = None
     missed_classes: tuple[str, ...] = ()
+    false_alarms: tuple[str, ...] = ()
     calibrated: bool | None = None
     missing_sites: tuple[str, ...] = ()
     failing_sites: tuple[str, ...] = ()
@@ -119,6 +124,7 @@ class RunVerdict:
             "a site's columns differ": self.mismatched_sites,
             "fails at a site": self.failing_sites,
             "misses a class": self.missed_classes,
+            "raises false alarms": self.false_alarms,
             "miscalibrated": self.calibrated is False,
             "miscalibrated at a site": self.miscalibrated_sites,
         }
@@ -248,6 +254,8 @@ def _confirm(run: Json, first: Json, later: Json, status: str, claim: str) -> Ru
         return _build(run, first, later, "inconclusive", "The model was evaluated on records that it was trained on")
     if compare_with_constant(later)[0] != "better":
         return _build(run, first, later, "inconclusive", f"Compared with {_name_baseline(run, first)}")
+    if marks_healthy_scans(later):
+        return _build(run, first, later, "inconclusive", "The gain holds only for scans that have a structure")
     check = "accuracy"
     if "auc" in later["evaluation_metrics"]:  # class weights lower the accuracy on purpose
         check = "auc"
@@ -323,6 +331,10 @@ def _build(run: Json, first: Json, later: Json, status: str, claim: str) -> RunV
         sentences.append(f"{claim}.")
     finding, comparison = compare_with_constant(later)
     missed, remarks, _ = describe_missed(later)
+    false_alarms, alarms = describe_false_alarms(later)
+    remarks += alarms
+    if rate := get_performance(later).get("metrics", {}).get(FALSE_ALARMS):
+        metrics.setdefault(FALSE_ALARMS, rate["value"])
     calibrated, calibration = judge_calibration(later)
     site_calibration = describe_miscalibrated_sites(later)
     unchecked, limits = describe_unchecked(run, later)
@@ -363,6 +375,7 @@ def _build(run: Json, first: Json, later: Json, status: str, claim: str) -> RunV
         baseline_metrics=compared,
         beats_constant=beats_constant,
         missed_classes=missed,
+        false_alarms=false_alarms,
         calibrated=calibrated,
         missing_sites=missing,
         failing_sites=tuple(failing),

@@ -16,8 +16,9 @@ from foedus.metrics.layout import OFFSET_STEPS, CountLayout
 from foedus.metrics.segmentation import sum_scores
 from foedus.privacy.evaluation import calibrate, release_metrics, select_layout, sensitivity, sum_units
 from foedus.privacy.mechanisms import gaussian
-from foedus.server.api.performance import tabulate_sites
+from foedus.server.api.performance import tabulate_rates, tabulate_sites
 from foedus.server.api.skill import compare_with_constant
+from foedus.server.api.verdict import decide_verdict
 from foedus.server.rounds.pooling.outcome import combine_reports
 from plain_runs import plain_plan
 from scipy import stats
@@ -120,6 +121,110 @@ def test_dice_is_that_of_monai_also_for_empty_masks(kind):
         assert [one["count"] for one in classes] == pytest.approx([20, 16], abs=0.05)
 
 
+@pytest.mark.middle
+@pytest.mark.parametrize("form", ["classes", "one-hot", "masks"])
+@pytest.mark.parametrize("num_outputs", [1, 2, 4])
+def test_every_metric_is_that_of_monai(form, num_outputs):
+    from monai import metrics
+    from monai.networks import one_hot
+
+    torch.manual_seed(0)
+    number = max(2, num_outputs)
+    labels = torch.randint(number, (30, 1, 6, 5, 4))
+    logits = torch.randn(30, number, 6, 5, 4) + one_hot(labels, number)
+    labels[:8], labels[8:12] = 0, labels[8:12] % 2
+    logits[5:10, -1], logits[6:9, 1:], logits[20:24, 1] = -9, -9, -9
+    guesses, truths = one_hot(logits.argmax(1, keepdim=True), number), one_hot(labels, number)
+    pooled, given = PooledMetrics("segmentation", number), truths if form == "one-hot" else labels
+    if num_outputs == 1:
+        logits, given = logits[:, 1:] - logits[:, :1], labels
+    if form == "masks":
+        pooled, logits, given = (
+            PooledMetrics("multilabel-segmentation", number - 1),
+            guesses[:, 1:] - 0.5,
+            truths[:, 1:],
+        )
+    monai = {"dice": metrics.DiceMetric(False), "iou": metrics.MeanIoU(False)}
+    monai |= {name: metrics.ConfusionMatrixMetric(False, name, compute_sample=True) for name in ("precision", "recall")}
+    wanted = {}
+    for name, metric in monai.items():
+        metric(guesses, truths)
+        wanted[name] = np.concatenate([np.ravel(metric.aggregate(reduction=one)) for one in ("mean", "mean_batch")])
+    # If MONAI scores empty labels, it gives 0 for a false alarm, and 1 otherwise.
+    alarms = 1 - metrics.compute_dice(guesses, truths, include_background=False, ignore_empty=False)
+    alarms[truths[:, 1:].flatten(2).any(2)] = torch.nan
+    wanted["false_alarm_rate"] = [alarms.nanmean(1).nanmean().item(), *alarms.nanmean(0).tolist()]
+    assert pooled.compute(logits, given) == pytest.approx({name: one[0] for name, one in wanted.items()})
+    for plan in (EXACT, make_private(1e-3, list(wanted))):
+        round = pool(plan, [(logits[part], given[part]) for part in np.s_[:3, 3:11, 11:]], pooled)
+        for name, values in wanted.items():
+            found = [round["evaluation_metrics"][name], *round["pooled"]["per_class"][name][1 - number :]]
+            assert found == pytest.approx(values, abs=5e-3), name
+
+
+def make_run(plan, sites):
+    """Return a finished run whose first model marks nothing."""
+    first = pool(plan, [(np.zeros_like(logits), labels) for logits, labels in sites])
+    rounds = [
+        one | {"number": number, "state": "committed", "model_sha256": str(number)}
+        for number, one in enumerate([first, pool(plan, sites)])
+    ]
+    settings = plan.model_dump(mode="json")
+    settings["evaluation"]["metric"] = "dice"
+    run = {"state": "finished", "round": 1, "rounds": rounds, "initial_sha256": "0", "best_sha256": "1"}
+    return run | {"plan": settings, "privacy": ""}
+
+
+def draw_sites(healthy, marked, lacking=(1, 2)):
+    """Return unequal sites whose healthy scans lack some structures. The model marks a share of them anyway."""
+    rng, sites = np.random.default_rng(0), []
+    for size in (240, 100, 60):
+        guesses = draw_labels(rng, size, 6)
+        labels, count = guesses.copy(), int(healthy * size)
+        for masks in (labels[:count], guesses[int(marked * count) : count]):
+            masks[np.isin(masks, lacking)] = 0
+        sites.append((segment(rng, guesses, 0), labels))
+    return sites
+
+
+@pytest.mark.parametrize("plan", [EXACT, make_private(0.7)], ids=["exact", "private"])
+@pytest.mark.parametrize(
+    ("marked", "lacking", "label", "names"),
+    [
+        (1, (1, 2), "cannot tell", ("class 1", "class 2")),
+        (0.9, (2,), "improved, but raises false alarms", ("class 2",)),
+        (0.1, (1, 2), "improved", ()),
+    ],
+)
+def test_false_alarms_count_in_the_verdict(plan, marked, lacking, label, names):
+    verdict = decide_verdict(make_run(plan, draw_sites(0.5, marked, lacking)))
+    assert (verdict.label, verdict.false_alarms, verdict.unchecked) == (label, names, ())
+    assert verdict.metrics == pytest.approx({"dice": 1, "false_alarm_rate": marked}, abs=0.08)
+    assert "its false alarm rate is" in verdict.result
+
+
+@pytest.mark.parametrize("plan", [EXACT, make_private(0.7)], ids=["exact", "private"])
+def test_without_healthy_scans_noise_is_no_false_alarm(plan):
+    sites = [(logits[:40], labels[:40]) for logits, labels in draw_sites(0, 0)]
+    for _ in range(5):
+        run = make_run(plan, sites)
+        verdict = decide_verdict(run)
+        assert (verdict.label, list(verdict.metrics)) == ("improved", ["dice"])
+        assert "false_alarms" in verdict.unchecked
+        assert "false_alarm_rate" not in run["rounds"][-1]["evaluation_metrics"]
+
+
+def test_a_stored_run_without_false_alarms_keeps_its_figures():
+    def forget(entries):
+        return {key: value for key, value in entries.items() if key != "false_alarm_rate"}
+
+    run = json.loads(json.dumps(make_run(EXACT, draw_sites(0.5, 1))), object_hook=forget)
+    verdict = decide_verdict(run)
+    assert (verdict.label, verdict.metrics, verdict.unchecked) == ("improved", {"dice": 1}, ("false_alarms",))
+    table = tabulate_rates(run["rounds"][-1]["pooled"]["performance"], [])
+    assert (table.headings[-1], table.rows[0][-1][:5]) == ("Dice", "1.000")
+
+
 def test_a_structure_that_is_only_predicted_lowers_the_precision():
     metrics = POOLED.compute(np.eye(3)[None, [1, 2]].transpose(0, 2, 1), [[1, 0]])
     assert (metrics["dice"], metrics["precision"]) == (1, 0.5)
@@ -177,8 +282,12 @@ def test_a_person_with_many_scans_moves_the_sums_by_at_most_the_sensitivity(name
         return POOLED.compute(segment(rng, labels, missed), labels) | {"loss": 1.0}
 
     empty = POOLED.compute(np.zeros((1, 3, 4, 4)), np.zeros((1, 4, 4))) | {"loss": 1.0}
+    alarm = POOLED.compute(segment(rng, draw_labels(rng, 1), 0), np.zeros((1, 24, 24))) | {"loss": 1.0}
     units = [
         draw(1),
+        alarm,
+        [draw(1), alarm],
+        [draw(1)] + [alarm] * 9,
         draw(4, 0.5),
         [draw(1)] * 30,
         [draw(4, 2), draw(1)],
@@ -199,6 +308,15 @@ def test_a_model_must_beat_a_fixed_mask(plan, missed, finding):
     sites = [(segment(rng, labels, missed), labels) for labels in (draw_labels(rng, size) for size in (30, 31, 17, 12))]
     found, sentence = compare_with_constant(pool(plan, sites))
     assert (found, "than a fixed mask" in sentence) == (finding, True)
+
+
+def test_a_person_with_healthy_and_ill_scans_is_not_scaled_down():
+    rng, evaluation = np.random.default_rng(0), make_private(1e-3).evaluation
+    layout, labels = select_layout(POOLED.layout, evaluation), draw_labels(rng, 1)
+    person = [POOLED.compute(segment(rng, labels, 0), one) | {"loss": 1.0} for one in (labels, 0 * labels)]
+    counts = release_metrics([person], evaluation.privacy, calibrate(evaluation, 1), layout).counts
+    sections = layout.split(counts.to_floats() / OFFSET_STEPS)[0]
+    assert [*sections["dice"][:, 0], *sections["false_alarm_rate"][:, 0]] == pytest.approx([1] * 6, abs=0.02)
 
 
 def test_small_sites_do_not_inflate_the_fixed_mask():
