@@ -186,7 +186,7 @@ def _read_description(path: Path, labels: Names, channels: Names) -> dict[str, s
         return {_name_scan(image): _name_scan(label) for image, label in pairs}
     except InvalidRecords:
         raise
-    except (OSError, ValueError, LookupError, AttributeError, TypeError) as error:
+    except (OSError, ValueError, OverflowError, LookupError, AttributeError, TypeError) as error:
         raise InvalidRecords(
             f"{path} has neither the Decathlon's format nor nnU-Net's ({error!r}): correct or remove it"
         ) from error

@@ -924,6 +924,13 @@ MUTATIONS = {
         "max(1, is_scored_S.sum())",
         "1",
     ),
+    "false-alarms-of-pure-noise": Mutation(
+        "segmentation.is_measured", "test_without_healthy_scans_noise_is_no_false_alarm", "_MIN_DEVIATIONS", "-9"
+    ),
+    "false-alarms-leave-the-verdict": Mutation("skill.marks_healthy_scans", "test_false_alarms_count_in_the_verdict"),
+    "scan-without-orientation": Mutation(
+        "folder.read_volume", "test_a_file_that_does_not_tell_left_from_right_is_refused", " if code]", "]"
+    ),
     "clipped-count-exceeds-sensitivity": Mutation(
         "evaluation.sum_clipped",
         "test_any_example_moves_the_sums_by_at_most_the_sensitivity",
