@@ -7,8 +7,8 @@ import torch
 
 @pytest.mark.parametrize("batch_size", [1, 2])
 def test_the_slices_of_a_squeezed_scan_do_not_count_as_scans(batch_size):
-    label, logits = torch.zeros(1, 2, 4, 4), -torch.ones(1, 2, 4, 4)
-    label[0, 0], label[0, 1, 0, 0], logits[0, 0] = 1, 1, 1  # one slice is right, and a voxel of the other is missed
+    label, logits = torch.zeros(1, 3, 4, 4), -torch.ones(1, 3, 4, 4)
+    label[0, 0], label[0, 1, 0, 0], logits[0, 0] = 1, 1, 1  # one slice is right, and a voxel of another is missed
     task = foedus.TorchTask(
         name="scans",
         model=lambda: torch.nn.Linear(1, 1),
