@@ -68,12 +68,8 @@ def average_defined(values_C: Floats) -> float:
 def _summarise_scans(layout: CountLayout, sections: Sections, noise: Sections) -> Summary:
     metrics, per_class = {}, {}
     for name in layout.scan_metrics:
-        means = [
-            hits / (hits + misses) if hits + misses and is_measured(name, *sums) else None
-            for (hits, misses, _), *sums in zip(
-                sections[name].clip(0).tolist(), sections[name], noise[name], strict=True
-            )
-        ]
+        rows = [one.clip(0) * is_measured(name, one, own) for one, own in zip(sections[name], noise[name], strict=True)]
+        means = [float(hits / (hits + misses)) if hits + misses else None for hits, misses, _ in rows]
         metrics[name] = math.nan if means[0] is None else means[0]
         per_class[name] = [None] * layout.indices.start + means[1:]
     tables = {"per_class": per_class} if layout.num_classes <= MAX_CURVES else {}

@@ -90,10 +90,7 @@ class Pipeline:
     def prepare(self, image_CXYZ: Floats, affine: Floats) -> tuple[Tensor, Floats]:
         """Return an image as the model takes it, and its affine."""
         image = self._resample(image_CXYZ, affine, "bilinear")
-        return self._normalize(image.as_tensor()), image.affine.numpy()
-
-    def _normalize(self, image: Tensor) -> Tensor:
-        return torch.as_tensor(self.normalize(image)).as_subclass(Tensor)
+        return torch.as_tensor(self.normalize(image.as_tensor())).as_subclass(Tensor), image.affine.numpy()
 
     def _resample(self, values_CXYZ: Floats, affine: Floats, mode: str) -> MetaTensor:
         oriented = transforms.Orientation("RAS", labels=None)(MetaTensor(values_CXYZ, affine=torch.tensor(affine)))
@@ -111,18 +108,16 @@ class Pipeline:
         return logits
 
     @torch.no_grad()
-    def find_heads(self, module: nn.Module) -> Any:
+    def find_heads(self, module: nn.Module, num_channels: int) -> Any:
         """Return a training output without its values if it has the heads of deep supervision, or else None."""
         state = ModelState(module.cpu(), parameters=False)  # the model function may return the same module every time
         with isolated_randomness(0, torch.device("cpu")), module_mode(module, training=False):
-            patch = self._normalize(torch.rand(len(self.channels), *self.patch_size))
-            logits = self.segment(module, patch[None])
-            outputs = module.train()(torch.stack([patch, patch]))
+            patches = torch.rand(2, num_channels, *self.patch_size)
+            logits = self.segment(module, patches[:1])
+            outputs = module.train()(patches)
         state.restore()
-        shapes = [getattr(one, "shape", ()) for one in batch_leaves(outputs)]
-        if (isinstance(outputs, Tensor) and outputs.ndim == 5) or any(
-            one[-4:-3] != logits.shape[1:2] for one in shapes
-        ):
+        are_logits = all(getattr(one, "shape", ())[-4:-3] == logits.shape[1:2] for one in batch_leaves(outputs))
+        if not are_logits or getattr(outputs, "ndim", 0) == logits.ndim:
             return None
         return map_batch(lambda head: head.to("meta"), outputs)
 
@@ -205,16 +200,17 @@ def segmentation_task(
         return DataLoader(scans, batch_size=batch_size, shuffle=len(scans) > 0)
 
     @cache
-    def find_heads() -> Any:
-        return pipeline.find_heads(task.fresh())
+    def find_heads(num_channels: int) -> Any:  # normalize may change the number
+        return pipeline.find_heads(task.fresh(), num_channels)
 
     def test_data() -> DataLoader:
         scans = pipeline.open(root, held_out=True)
-        find_heads()  # before the evaluation, which may be traced, and may pass over errors
+        if len(scans):  # before the evaluation, which may be traced, and may pass over errors
+            find_heads(len(scans[0]["image"]))
         return DataLoader(scans, batch_size=1)
 
     def evaluation_loss(model: nn.Module, batch: Any) -> Tensor:
-        heads, pair = find_heads(), predict(model, batch)
+        heads, pair = find_heads(batch["image"].shape[1]), predict(model, batch)
         return criterion(*(pair if heads is None else pipeline.fill_heads(heads, *pair)))
 
     task = SegmentationTask(

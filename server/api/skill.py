@@ -157,11 +157,9 @@ def describe_false_alarms(round: Json) -> tuple[tuple[str, ...], list[str]]:
         return (), []
     worst = max(rates, key=lambda name: (rates[name]["low"], rates[name]["value"]))
     marked = [name for name, rate in rates.items() if rate["value"] > MOSTLY and rate["low"] > 1 - _MAX_MISSED_HIGH]
-    sentences = [f"It often marks {_join(marked)} where there is none."] * bool(marked)
-    return tuple(marked), [
-        *sentences,
-        f"In scans without {worst}, its false alarm rate is {format_interval(rates[worst])}.",
-    ]
+    sentences = [f"It often marks {_join(marked)} where there is none."] if marked else []
+    sentences.append(f"In scans without {worst}, its false alarm rate is {format_interval(rates[worst])}.")
+    return tuple(marked), sentences
 
 
 def marks_healthy_scans(round: Json) -> bool:
