@@ -8,11 +8,23 @@ from typing import Any
 from ..core.metric_direction import POOLED_PREFIX
 
 MAX_LISTED = 8
+TOKENS_PER_EXAMPLE = "tokens_per_example"  # the metric that weights a site's metrics of tokens
 
 
 def list_site_averages(metrics: Collection[str], pooled: Mapping[str, Any] | None) -> tuple[str, ...]:
     """Return the names of the metrics that are means or medians of the sites' values."""
     return tuple(sorted(set(metrics).difference(pooled["metrics"] if pooled else ())))
+
+
+def name_clipped(metric: str) -> str:
+    """Return the name of a metric whose values were clipped for each example, such as "global/clipped_loss"."""
+    prefix, slash, name = metric.rpartition("/")
+    return f"{prefix}{slash}clipped_{name}"
+
+
+def name_interval(metric: str, intervals: Collection[str]) -> str:
+    """Return the name under which a round's ``intervals`` have a metric."""
+    return name_clipped(metric) if name_clipped(metric) in intervals else metric
 
 
 def list_private_sites(pooled: Mapping[str, Any] | None) -> list[str]:

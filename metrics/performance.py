@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Mapping
-from dataclasses import astuple
+from dataclasses import astuple, replace
 from functools import cached_property
 from typing import Any
 
@@ -202,13 +202,17 @@ class Performance:
         return _group_bins(total.counts_2B, total.noise_2, to_probability(total.limits_B2.mean(axis=1)))
 
     def assess_risks(self) -> dict[str, dict[str, float]]:
-        """Return the "excess_loss" and, with two classes, the "rate_ratio" and "slope", as far as they are known."""
+        """Return the excess log loss and, with two classes, the rate ratio and the slope, as far as they are known."""
         if self.layout.is_multilabel and self.layout.num_classes > 1:
             return {}
         curves = self.risk_curves
         found = {"excess_loss": estimate_excess_loss(curves)}
+        if self.layout.noisy:  # the outer bins clip the scores, and the trimmed ones can hide a few large losses
+            near, whole = found["excess_loss"], estimate_excess_loss(list(self.curves.values()))
+            found = {"clipped_excess_loss": near and whole and replace(near, high=max(near.high, whole.high))}
         if len(curves) == 1:
-            found |= {"rate_ratio": estimate_rate_ratio(curves[0]), "slope": estimate_slope(curves[0])}
+            slope = "trimmed_slope" if self.layout.noisy else "slope"  # it omits the outer bins
+            found |= {"rate_ratio": estimate_rate_ratio(curves[0]), slope: estimate_slope(curves[0])}
         return {name: interval.to_json() for name, interval in found.items() if interval}
 
     def to_json(self, metrics: Mapping[str, float], *, with_thresholds: bool) -> dict[str, Any]:

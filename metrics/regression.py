@@ -8,6 +8,7 @@ from __future__ import annotations
 import math
 from collections.abc import Collection
 from dataclasses import dataclass, replace
+from typing import Any
 
 import numpy as np
 
@@ -124,31 +125,35 @@ def count_filled_bins(counts_B: Floats, deviation: float) -> int:
     return end
 
 
-def estimate_regression_errors(sites: Collection[RegressionSums], count: float) -> dict[str, Interval]:
-    """Return the "mae" and "rmse" of ``count`` examples, unless the noise hides them."""
+def estimate_regression_errors(sites: Collection[RegressionSums], count: float) -> dict[str, dict[str, Any]]:
+    """Return the MAE and RMSE of ``count`` errors, which are clipped to the last bin that stands out from the noise.
+
+    The unclipped metrics have no upper limit, because the noise can hide one error of any size.
+    """
     errors_B = np.sum([site.errors_B for site in sites], axis=0)
     deviation = math.hypot(*(site.noise_multiplier for site in sites)) / math.sqrt(ERRORS_SHARE)
     result = {}
     if end := count_filled_bins(errors_B, deviation):
-        for name, power in (("mae", 1), ("rmse", 2)):
-            value, low, high = _estimate_error(errors_B[:end], count, deviation, power)
-            with_tail = _estimate_error(errors_B[: end + 1], count, deviation, power)  # the noise may hide a few more
-            result[name] = Interval(value, low, max(high, with_tail[2]))
+        values_B = MAGNITUDES_B.clip(max=MAGNITUDES_B[end - 1])
+        for name, power in (("clipped_mae", 1), ("clipped_rmse", 2)):
+            # The far bins mostly add noise, so only the upper limit uses them.
+            value, low, high = _estimate_error(errors_B[: end + 1], values_B[: end + 1], count, deviation, power)
+            high = max(high, _estimate_error(errors_B, values_B, count, deviation, power)[2])
+            result[name] = {"value": value, "low": low, "high": high, "bounds": [0.0, float(values_B[-1])]}
     return result
 
 
-def _estimate_error(counts_B: Floats, count: float, deviation: float, power: int) -> list[float]:
+def _estimate_error(counts_B: Floats, values_B: Floats, count: float, deviation: float, power: int) -> list[float]:
     """Return the mean or the root mean square of a histogram, and the ends of its interval."""
-    values_B = MAGNITUDES_B[: len(counts_B)] ** power
-    counts_B = counts_B.clip(min=0)
-    mean = float(counts_B @ values_B) / count
+    values_B = values_B**power
+    mean = max(0.0, float(counts_B @ values_B)) / count
     sampling = max(0.0, float(counts_B @ values_B**2) - count * mean**2)
     noise = deviation**2 * (values_B @ values_B + 3 * mean**2)  # the second term is the noise of the count
     error = math.sqrt(sampling + noise) / count
     if power == 2:
         mean /= _SQUARE_EXCESS
         error = math.hypot(error, _SQUARE_ERROR * mean)
-    return [max(0.0, mean + side * Z * error) ** (1 / power) for side in (0, -1, 1)]
+    return [min(max(0.0, mean + side * Z * error), float(values_B[-1])) ** (1 / power) for side in (0, -1, 1)]
 
 
 def assess_r2(sites: Collection[RegressionSums]) -> Skill | None:

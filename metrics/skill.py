@@ -63,7 +63,9 @@ def _compare(pooled: Performance, sites: Collection[Performance]) -> Iterator[Sk
             yield Skill("dice", dice, float(mask.value), fixed_mask=mask)
         return
     metric, estimate = "auc", pooled.estimate("auc")
-    if not pooled.layout.ranks:
+    if not pooled.layout.ranks and pooled.layout.kind == "multiclass":
+        yield from _compare_recall(pooled, sites)
+    elif not pooled.layout.ranks:
         metric, estimate = "balanced_accuracy", pooled.average(_balance(pooled, index) for index in pooled.indices)
     if estimate:
         shuffled = np.mean([_shuffle_auc(pooled, sites, index) for index in pooled.present])
@@ -72,21 +74,30 @@ def _compare(pooled: Performance, sites: Collection[Performance]) -> Iterator[Sk
 
 
 def _balance(pooled: Performance, index: int) -> Interval | None:
-    """Return the AUC of a class's decisions, for counts that lack the scores."""
+    """Return the balanced accuracy of a binary decision, which is also its AUC."""
     recall, specificity = (pooled.estimate_class(name, index) for name in ("recall", "specificity"))
     return recall and specificity and average_intervals([recall, specificity])
+
+
+def _compare_recall(pooled: Performance, sites: Collection[Performance]) -> Iterator[Skill]:
+    """Compare the mean recall of the classes that occur with that of a constant, which finds one of them."""
+    if len(recalls := {i: one for i in pooled.indices if (one := pooled.estimate_class("recall", i))}) > 1:
+        shuffled_C = _count_lucky(sites) / np.maximum(_count_true(pooled), 1)
+        if estimate := pooled.average(recalls.values()):
+            yield Skill("balanced_accuracy", estimate, 1 / len(recalls), float(shuffled_C[list(recalls)].mean()))
 
 
 def _compare_accuracy(pooled: Performance, sites: Collection[Performance]) -> Iterator[Skill]:
     """Compare with the majority class. This serves where the noise hides the ROC curves of many small classes."""
     accuracy, count = pooled.estimate_accuracy(), _count_true(pooled).sum()
-    if accuracy is None or count < 1:
-        return
-    by_chance = 0.0
-    for site in sites:
-        true_C = np.maximum(_count_true(site), 0)
-        by_chance += true_C @ site.table_C4[:, [TP, FP]].sum(axis=1) / max(1.0, true_C.sum())
-    yield Skill("accuracy", accuracy, pooled.estimate_majority(), float(by_chance / count))
+    if accuracy and count >= 1:
+        yield Skill("accuracy", accuracy, pooled.estimate_majority(), float(_count_lucky(sites).sum() / count))
+
+
+def _count_lucky(sites: Collection[Performance]) -> Floats:
+    """Return each class's expected number of correct predictions if each site's labels were shuffled."""
+    pairs = ((np.maximum(_count_true(site), 0), site.table_C4[:, [TP, FP]].sum(axis=1)) for site in sites)
+    return np.sum([true_C * predicted_C / max(1.0, true_C.sum()) for true_C, predicted_C in pairs], axis=0)
 
 
 def _shuffle_auc(pooled: Performance, sites: Collection[Performance], index: int) -> float:

@@ -12,7 +12,7 @@ from ...metrics.labels import describe_pooling
 from ...server.api.card import build_card
 from ...server.api.defences import read_missing_defences
 from ...server.api.performance import tabulate_sites
-from ...server.api.skill import format_interval, get_performance
+from ...server.api.skill import find_interval, format_interval
 from ...server.api.verdict import decide_verdict
 from ...server.monitoring.refusals import group_sites
 from ...web.templates import make_environment
@@ -99,7 +99,7 @@ def _describe_outcome(run: Mapping[str, Any], points: Points, last: Mapping[str,
     best = next((point for point in points if run["best_sha256"] and digests[point[0]] == run["best_sha256"]), None)
     metric = run["plan"]["evaluation"]["metric"]
     # The curve can be the median site's, whereas the verdict quotes the figure of all sites' examples together.
-    interval = get_performance(last).get("metrics", {}).get(metric)
+    metric, interval = find_interval(last, metric)
     return {"metric": metric, "latest": points[-1][1], "best": best, "pooled": interval and format_interval(interval)}
 
 

@@ -14,7 +14,7 @@ from ...metrics.labels import describe_pooling
 from ...protos.v1 import operations_pb2 as pb
 from ...server.api.messages import MAX_CURVES, MAX_ROUNDS, RunProgress, SiteTotals, SiteWork
 from ...server.api.privacy import describe_privacy, read_guarantees
-from ...server.api.skill import format_interval, get_performance
+from ...server.api.skill import find_interval, format_interval
 from ...server.storage.records import EXCLUDED
 from ...web.axes import fit_axis
 from . import charts
@@ -62,7 +62,7 @@ async def _build_overview(source: Source, progress: RunProgress, plan: Values, p
     recent = [point for point in curves.points if point.finished_unix_seconds][-20:]
     durations = sorted(point.finished_unix_seconds - point.started_unix_seconds for point in recent)
     pooled = json.loads(curves.pooled_json or "null")
-    interval = get_performance({"pooled": pooled}).get("metrics", {}).get(metric)
+    pooled_metric, interval = find_interval({"pooled": pooled}, metric)
     return _describe_privacy(progress, plan, curves, totals) | {
         "metric": metric,
         "metrics": curves.metrics,
@@ -71,6 +71,7 @@ async def _build_overview(source: Source, progress: RunProgress, plan: Values, p
         "noisy": collect_noisy(curves, metric).get(max(evaluated, default=0)),
         "chart": charts.specify_metric(curves, metric, is_noisy=is_noisy(plan, curves)),
         "pooled": pooled,
+        "pooled_metric": pooled_metric,
         "pooled_latest": format_interval(interval) if interval else "",
         "stride": curves.stride,
         "round_seconds": durations[len(durations) // 2] if durations else None,

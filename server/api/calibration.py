@@ -4,13 +4,17 @@ from __future__ import annotations
 
 from ...core.site_names import format_sites
 from .gain import Json
-from .skill import format_interval, get_performance, has_excess_loss, name_class
+from .skill import format_interval, get_excess_loss, get_performance, has_excess_loss, name_class
 
 # Factors by which the rate ratio and the slope differ from 1.
 NEGLIGIBLE = 1.1
 TOLERATED = 1.25
 LARGE = 1.5
-_NAMES = {"rate_ratio": "predicted over observed rate", "slope": "calibration slope"}
+_NAMES = {
+    "rate_ratio": "predicted over observed rate",
+    "slope": "calibration slope",
+    "trimmed_slope": "trimmed calibration slope",
+}
 
 
 def judge_calibration(round: Json) -> tuple[bool | None, list[str]]:
@@ -19,7 +23,8 @@ def judge_calibration(round: Json) -> tuple[bool | None, list[str]]:
     known = {label: risks[name] for name, label in _NAMES.items() if name in risks}
     figures = [f"{label} {format_interval(one)}" for label, one in known.items()]
     if has_excess_loss(round):
-        figures.append(f"log loss {format_interval(risks['excess_loss'])} above that of a constant")
+        label = "log loss" if "excess_loss" in risks else "clipped log loss"
+        figures.append(f"{label} {format_interval(get_excess_loss(round))} above that of a constant")
     wrong = [row for row in get_performance(round).get("classes", ()) if row.get("rates", {}).get("finding") == "wrong"]
     if wrong:
         worst = max(wrong, key=lambda row: _measure_gap(row["rates"]))
@@ -28,7 +33,7 @@ def judge_calibration(round: Json) -> tuple[bool | None, list[str]]:
     if wrong or has_excess_loss(round) or any(map(_is_off, known.values())):
         fix = "Before using them as risks, recalibrate with 'foedus site adapt'."
         return False, [f"Its probabilities are miscalibrated: {listed}.", fix]
-    if sum(map(_is_close, known.values())) == len(_NAMES):
+    if sum(map(_is_close, known.values())) == 2:  # the rate ratio and a slope
         if list_sites(round, "wrong"):
             return None, [f"Only over all sites together are its probabilities calibrated: {listed}."]
         return True, [f"Its probabilities are calibrated: {listed}."]

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from ... import __version__
 from ...core.metric_direction import GLOBAL_PREFIX, POOLED_PREFIX
 from ...core.output import format_time, rank_metrics
-from ...metrics.labels import list_private_sites, list_site_averages
+from ...metrics.labels import list_private_sites, list_site_averages, name_interval
 from ...models.card import ModelCard, Table, format_digest, tabulate_classes
 from ...planning.epsilon_meaning import explain_for_card
 from ...planning.summary import summarise_plan
@@ -83,7 +83,9 @@ def _describe_evaluation(run: Json, evaluated: list[Json]) -> tuple[dict[str, Js
         performance = {}
         notes.append("Only the global model's are listed. The verdict is about the sites' personal models.")
     metrics = list_estimates(performance)
-    plain = [name for name in rank_metrics(values) if name.removeprefix(POOLED_PREFIX) not in metrics]
+    plain = [
+        name for name in rank_metrics(values) if name_interval(name.removeprefix(POOLED_PREFIX), metrics) not in metrics
+    ]
     if performance:  # the other rows are pooled too
         plain = [name for name in plain if POOLED_PREFIX + name not in plain]
     metrics |= {name: {"value": values[name]} for name in plain}

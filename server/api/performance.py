@@ -17,7 +17,9 @@ SELF_REPORTED = "The metrics are self-reported by the sites, and have not been v
 _RISKS = {
     "rate_ratio": ("Predicted over observed rate", "1"),
     "slope": ("Slope", "1"),
+    "trimmed_slope": ("Slope for risks of 0.1% to 98%", "1"),
     "excess_loss": ("Log loss minus a constant's", "negative"),
+    "clipped_excess_loss": ("Clipped log loss minus a constant's", "negative"),
 }
 _RATES = {
     "sensitivity": "Sensitivity",
@@ -45,9 +47,11 @@ def describe_intervals(performance: Json) -> str:
     text = "Parentheses give 95% confidence intervals for sampling error"
     if "num_examples" in performance:
         text = f"The estimates pool {performance['num_examples']:,.0f} examples. {text}"
-    if performance.get("noisy"):
-        return f"{text} and privacy noise together. Counts are noisy too."
-    return f"{text}."
+    text += " and privacy noise together. Counts are noisy too." if performance.get("noisy") else "."
+    clipped = {name: one["bounds"] for name, one in performance.get("metrics", {}).items() if "bounds" in one}
+    if listed := ", ".join(f"{name} [{low:.3g}, {high:.3g}]" for name, (low, high) in clipped.items()):
+        text += f" Rare extreme values can make a metric much worse than its clipped form. The bounds are {listed}."
+    return text
 
 
 def list_estimates(performance: Json) -> dict[str, Json]:

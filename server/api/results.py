@@ -260,7 +260,8 @@ class Run(RunSummary):
         """The latest evaluation with 95% intervals, each a "value", "low" and "high". Empty if it has none.
 
         Where they apply, it has "metrics", the "skill" beside that of a constant predictor, the "calibration", and the
-        rates and "thresholds" of the "classes", whose "index" refers to ``labels``.
+        rates and "thresholds" of the "classes", whose "index" refers to ``labels``. A private mean other than an
+        accuracy is named like "clipped_loss", and has the "bounds" to which each example's value was clipped.
         """
         evaluated = [round.pooled or {} for round in self.rounds if has_model_metrics(round.evaluation_metrics)]
         return evaluated[-1].get("performance", {}) if evaluated else {}

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Mapping
 from typing import Literal
 
 from ...metrics.gain import GAIN
-from ...metrics.labels import MAX_LISTED
+from ...metrics.labels import MAX_LISTED, name_interval
 from .gain import Json, map_evaluators
 
 Finding = Literal["better", "no_better", "unclear", "unknown"]
@@ -24,6 +25,12 @@ def get_performance(round: Json) -> Json:
     return performance
 
 
+def find_interval(round: Json, metric: str) -> tuple[str, Json | None]:
+    """Return the name and the interval of a metric in a round, or of its clipped form."""
+    intervals = get_performance(round).get("metrics", {})
+    return (name := name_interval(metric, intervals)), intervals.get(name)
+
+
 def format_interval(interval: Json) -> str:
     """Return an estimate with its confidence limits."""
     if 0.1 <= interval["high"] < 10:
@@ -31,9 +38,15 @@ def format_interval(interval: Json) -> str:
     return "{value:.3g} ({low:.3g} to {high:.3g})".format(**interval)
 
 
+def get_excess_loss(round: Json) -> Json:
+    """Return the interval of a round's log loss minus that of a constant, if it has one."""
+    risks: Mapping[str, Json] = get_performance(round).get("risks", {})
+    return risks.get(name_interval("excess_loss", risks), {})
+
+
 def has_excess_loss(round: Json) -> bool:
     """Return whether the log loss of a round's model is clearly above that of a constant."""
-    return bool(get_performance(round).get("risks", {}).get("excess_loss", {}).get("low", 0) > 0)
+    return bool(get_excess_loss(round).get("low", 0) > 0)
 
 
 def has_rare_outcome(round: Json) -> bool:
@@ -55,8 +68,8 @@ def compare_with_constant(round: Json) -> tuple[Finding, str]:
         return "unknown", ""
     finding, rival = _judge(skill), "a constant predictor"
     figures = f"{skill['metric']} {format_interval(skill)} against {skill['constant']:.2f}"
-    if skill["metric"] == GAIN:
-        figures = f"gain in loss {format_interval(skill)} over each site's best constant"
+    if is_gain := skill["metric"].endswith(GAIN):
+        figures = f"{skill['metric'].replace('_', ' ')} {format_interval(skill)} over each site's best constant"
     if "fixed_mask" in skill:
         rival = "a fixed mask that ignores the image"
     elif skill["metric"] == "dice":
@@ -83,7 +96,7 @@ def compare_with_constant(round: Json) -> tuple[Finding, str]:
         claims["better"] = "The model ranks better than chance"
     elif has_excess_loss(round):
         claims["better"] = "The model classifies better than chance"
-    if skill["metric"] in ("clipped_r2", GAIN) and finding == "no_better" and len(map_evaluators(round)) != 1:
+    if (is_gain or skill["metric"] == "clipped_r2") and finding == "no_better" and len(map_evaluators(round)) != 1:
         return "unclear", (
             f"Within sites, the model explains little or nothing: {figures}. The evaluation cannot tell whether it "
             "explains the differences between sites. Each site can try 'foedus site adapt'."
@@ -94,7 +107,7 @@ def compare_with_constant(round: Json) -> tuple[Finding, str]:
 def _judge(skill: Json) -> Finding:
     if skill.get("deciding_site"):
         return "unclear"
-    if skill["metric"] == GAIN:  # a loss has no scale on which a gain would be too small
+    if skill["metric"].endswith(GAIN):  # a loss has no scale on which a gain would be too small
         return "better" if skill["low"] > 0 else "unclear" if skill["high"] > 0 else "no_better"
     constant = skill["constant"]
     least = constant + LEAST_SHARE * (1 - constant)

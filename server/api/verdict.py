@@ -14,6 +14,7 @@ from typing import Any
 from ...core.output import rank_metrics
 from ...core.parameters import STATISTICS
 from ...core.site_names import format_sites
+from ...metrics.labels import name_interval
 from ...plan import AUTO_SCHEDULE, Evaluation
 from .calibration import describe_miscalibrated_sites, judge_calibration, list_sites
 from .defences import read_missing_defences
@@ -21,6 +22,7 @@ from .gain import Estimate, Json, Threshold, allows_gain, find_sign, has_gain, m
 from .skill import (
     compare_with_constant,
     describe_missed,
+    find_interval,
     format_interval,
     get_performance,
     has_excess_loss,
@@ -390,8 +392,9 @@ def _list_values(run: Json, first: Json, later: Json, names: Collection[str], co
         text = _format_metric(run, later, name)
         if name in compared:
             text = f"{_format_metric(run, first, name)} → {text}"
-        values.append(f"{name} {text}{remarks.get(name, '')}")
-    for name in sorted({"accuracy", "mae"}.intersection(intervals).difference(names, omitted)):
+        values.append(f"{name_interval(name, intervals)} {text}{remarks.get(name, '')}")
+    further = {name_interval(name, intervals) for name in {"accuracy", "mae"}.difference(names, omitted)}
+    for name in sorted(further.intersection(intervals)):
         values.append(f"{name} {format_interval(intervals[name])}{remarks.get(name, '')}")
     return values
 
@@ -422,6 +425,7 @@ def _describe_private_group(round: Json, names: Iterable[str]) -> Iterator[str]:
     """Give the figures of the sites whose noisy metrics are pooled apart from the exact ones."""
     if group := (round.get("pooled") or {}).get("private_group"):
         intervals = group["metrics"]
+        names = [name_interval(name, intervals) for name in names]
         if values := [f"{name} {format_interval(intervals[name])}" for name in names if name in intervals]:
             yield f"Pooled separately, with noise, at {format_sites(group['sites'])}: {', '.join(values)}."
 
@@ -429,7 +433,7 @@ def _describe_private_group(round: Json, names: Iterable[str]) -> Iterator[str]:
 def _format_metric(run: Json, round: Json, name: str) -> str:
     """Return a metric with its interval. One site can move that, so a median that disagrees with it is shown too."""
     estimate = read_estimate(run, round, name)
-    interval = get_performance(round).get("metrics", {}).get(name)
+    interval = find_interval(round, name)[1]
     if interval is None:
         return str(estimate)
     tolerance = interval["high"] - interval["low"]

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Mapping
 
+from ...core.metric_direction import GLOBAL_PREFIX
+from ...metrics.labels import TOKENS_PER_EXAMPLE
 from ...plan import Plan
 from ...planning.byzantine import count_byzantine
 
@@ -22,12 +25,17 @@ def uses_median(plan: Plan) -> bool:
 
 
 def weighted_mean(metrics: Iterable[tuple[int, Mapping[str, float]]], max_examples: int) -> dict[str, float]:
-    """Average each metric over the sites that report it, weighted by example counts capped at ``max_examples``."""
-    reported: dict[str, list[tuple[int, float]]] = {}
+    """Average each metric over the sites that report it, weighted by example counts capped at ``max_examples``.
+
+    An accuracy and a perplexity are weighted by tokens, if a site reports their number.
+    """
+    reported: dict[str, list[tuple[float, float]]] = {}
     for num_examples, values in metrics:
+        num_tokens = num_examples * max(0, values.get(TOKENS_PER_EXAMPLE, 1))
         for name, value in values.items():
-            reported.setdefault(name, []).append((min(num_examples, max_examples), value))
-    return {name: _mean(pairs) for name, pairs in sorted(reported.items()) if any(weight for weight, _ in pairs)}
+            count = num_tokens if name.removeprefix(GLOBAL_PREFIX) in ("accuracy", "perplexity") else num_examples
+            reported.setdefault(name, []).append((min(count, max_examples), value))
+    return {name: _mean(name, pairs) for name, pairs in sorted(reported.items()) if any(weight for weight, _ in pairs)}
 
 
 def median_metrics(metrics: Iterable[tuple[int, Mapping[str, float]]]) -> dict[str, float]:
@@ -44,9 +52,11 @@ def _median(ascending: list[float]) -> float:
     return low if low == high else low / 2 + high / 2  # their sum might overflow
 
 
-def _mean(pairs: list[tuple[int, float]]) -> float:
+def _mean(name: str, pairs: list[tuple[float, float]]) -> float:
     total = sum(weight for weight, _ in pairs)
     counted = [value for weight, value in pairs if weight]
     mean = sum(weight / total * value for weight, value in pairs)
+    if name.removeprefix(GLOBAL_PREFIX) == "perplexity" and min(value for _, value in pairs) > 0:
+        mean = math.prod(value ** (weight / total) for weight, value in pairs)  # its logarithm is the mean
     # Rounding must not push the mean outside the range of its values, where it could overflow.
     return min(max(mean, min(counted)), max(counted))

@@ -10,6 +10,7 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
+from ....metrics.labels import TOKENS_PER_EXAMPLE
 from ...losses import CausalLMLoss, ClassificationLoss, PerExampleLoss, TokenClassificationLoss, predict
 from ..batchwise_metrics import BatchwiseMetrics
 
@@ -23,10 +24,12 @@ class LabelMetrics(BatchwiseMetrics[Tensor, dict[str, float]]):
     """The fraction of examples, or of labelled tokens, whose most likely class is the label.
 
     Attributes:
+        tokens: Also report the number of labelled tokens per example, by which the server weights the sites.
         perplexity: Also report the perplexity over all target tokens, each predicted from the true tokens before it.
         shift: Whether the logits at one position predict the next.
     """
 
+    tokens: bool = True
     perplexity: bool = False
     shift: bool = False
 
@@ -35,22 +38,25 @@ class LabelMetrics(BatchwiseMetrics[Tensor, dict[str, float]]):
         return ("accuracy",)
 
     def measure_batch(self, model: Any, batch: Any) -> Tensor:
-        """Return the number of correct predictions, the total cross-entropy and the number of labels."""
+        """Return the number of correct predictions, the total cross-entropy, and the numbers of labels and examples."""
         logits, labels = predict(model, batch)
         if self.shift:
             logits, labels = logits[:, :-1], labels[:, 1:]
         logits_NC, labels_N = logits.flatten(0, -2), labels.flatten()
         nats = functional.cross_entropy(logits_NC, labels_N, ignore_index=IGNORED, reduction="sum")
-        return torch.stack([(logits_NC.argmax(1) == labels_N).sum(), nats, (labels_N != IGNORED).sum()]).cpu()
+        correct, count = (logits_NC.argmax(1) == labels_N).sum(), (labels_N != IGNORED).sum()
+        return torch.stack([correct, nats, count, count.new_tensor(len(labels))]).cpu()
 
     def combine(self, parts: Sequence[Tensor], _model: Any, _batches: Iterable[Any]) -> dict[str, float]:
         """Return the metrics of all batches."""
-        correct, nats, count = sum(parts, torch.zeros(3, dtype=torch.float64))
-        accuracy = {"accuracy": float(correct / count)}
-        return accuracy | {"perplexity": float((nats / count).exp())} if self.perplexity else accuracy
+        correct, nats, count, size = sum(parts, torch.zeros(4, dtype=torch.float64))
+        found = {"accuracy": float(correct / count)} | (
+            {TOKENS_PER_EXAMPLE: float(count / size)} if self.tokens else {}
+        )
+        return found | {"perplexity": float((nats / count).exp())} if self.perplexity else found
 
 
-measure_accuracy = LabelMetrics()
+measure_accuracy = LabelMetrics(tokens=False)
 measure_targets = LabelMetrics(perplexity=True)
 measure_next_tokens = LabelMetrics(perplexity=True, shift=True)
 
@@ -83,7 +89,7 @@ OBJECTIVES: dict[ObjectiveName, Objective] = {
     ),
     "image-classification": Objective("AutoModelForImageClassification", None, ClassificationLoss(), measure_accuracy),
     "token-classification": Objective(
-        "AutoModelForTokenClassification", "TOKEN_CLS", TokenClassificationLoss(), measure_accuracy
+        "AutoModelForTokenClassification", "TOKEN_CLS", TokenClassificationLoss(), LabelMetrics()
     ),
     "causal-lm": Objective("AutoModelForCausalLM", "CAUSAL_LM", CausalLMLoss(), measure_next_tokens, False, 8),
     "seq2seq": Objective("AutoModelForSeq2SeqLM", "SEQ_2_SEQ_LM", TokenClassificationLoss(), measure_targets, False, 8),

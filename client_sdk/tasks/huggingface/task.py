@@ -58,8 +58,8 @@ def huggingface_task(
         )
 
     Every token has the same weight in the loss, as in a ``Trainer``; under DP-SGD, every example has. Text and image
-    classification report the metrics of ``PooledMetrics``. The other objectives report "accuracy", and language models
-    also "perplexity".
+    classification report the metrics of ``PooledMetrics``. The other objectives report "accuracy" and
+    "tokens_per_example", and language models also "perplexity".
 
     Args:
         name: Name by which plans refer to the task.

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from ....core.metric_direction import POOLED_PREFIX
+from ....metrics.labels import name_interval
 from ....server.api import performance as tables
 from ....web.axes import fit_axis
 
@@ -46,5 +47,7 @@ def select_curves(num_points: dict[str, int], pooled: tables.Json | None) -> lis
     listed = (pooled or {}).get("performance", {}).get("metrics", {})
     names = list(num_points)
     return names[:1] + [
-        one for one in names[1:] if num_points[one] > 1 or one.removeprefix(POOLED_PREFIX) not in listed
+        one
+        for one in names[1:]
+        if num_points[one] > 1 or name_interval(one.removeprefix(POOLED_PREFIX), listed) not in listed
     ]

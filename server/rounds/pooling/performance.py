@@ -11,6 +11,7 @@ import numpy as np
 
 from ....core.counts.intervals import Interval, Z, estimate_mean
 from ....metrics.gain import GAIN, Gain
+from ....metrics.labels import name_clipped
 from ....metrics.performance import Performance
 from ....metrics.regression import RegressionSums, assess_r2, estimate_regression_errors
 from ....metrics.risks import compare_rates
@@ -81,7 +82,7 @@ def _lacks_labels(site: Performance) -> bool:
 
 def assess_sums(plan: Plan, sites: Mapping[str, RegressionSums], count: int) -> dict[str, Any]:
     """Return the performance that follows from the statistics of a regression."""
-    metrics = {name: one.to_json() for name, one in estimate_regression_errors(sites.values(), count).items()}
+    metrics = estimate_regression_errors(sites.values(), count)
     result: dict[str, Any] = {"kind": "regression", "num_examples": count, "metrics": metrics}
     result["noisy"] = plan.evaluation.privacy is not None
     if skill := assess_r2(sites.values()):
@@ -108,7 +109,11 @@ def assess_gains(plan: Plan, sizes: Mapping[str, int], texts: Mapping[str, str])
         total = sum(weights[site] for site in sites)
         value = sum(weights[site] * gains[site].value for site in sites) / total
         margin = Z * math.hypot(*(math.sqrt(weights[site]) * gains[site].deviation for site in sites)) / total
-        return Skill(GAIN, Interval(value, value - margin, value + margin), 0.0)
+        return Skill(
+            name_clipped(GAIN) if plan.evaluation.privacy else GAIN,
+            Interval(value, value - margin, value + margin),
+            0.0,
+        )
 
     skill = pool(gains)
     found = skill.to_json()
@@ -154,7 +159,13 @@ def add_means(
     names = sorted(errors.keys() & means.keys() & bounds.keys())
     if not names:
         return pooled
-    intervals = {name: estimate_mean(means[name], sizes[name], bounds[name], errors[name]).to_json() for name in names}
+    intervals: dict[str, dict[str, Any]] = {}
+    for name in names:
+        (low, high), found = bounds[name], estimate_mean(means[name], sizes[name], bounds[name], errors[name]).to_json()
+        if name.endswith("accuracy") and low <= 0 and high >= 1:
+            intervals[name] = found
+        else:  # the noise can hide one value of any size, so no interval covers the unclipped mean
+            intervals[name_clipped(name)] = {**found, "bounds": [low, high]}
     result = {"metrics": [], **(pooled or {})}
     known = {"kind": "", "num_examples": max(sizes.values()), "noisy": True, **result.get("performance", {})}
     metrics = intervals | known.get("metrics", {})

@@ -99,7 +99,7 @@ def _describe_loss(
     is_clipped = 2 * num_clipped >= len(used)
     errors = estimate_sum_errors(used, {"loss": sum(losses[site][0] for site in used)})
     performance = outcome.pooled["performance"]
-    mean = {"value": performance["metrics"]["loss"]["value"], "error": errors.get("loss", 0.0)}
+    mean = {"value": performance["metrics"]["clipped_loss"]["value"], "error": errors.get("loss", 0.0)}
     pooled = {**outcome.pooled, "performance": performance | {"mean_loss": mean, "is_loss_clipped": is_clipped}}
     score = outcome.score
     if is_clipped and plan.evaluation.metric == "loss":

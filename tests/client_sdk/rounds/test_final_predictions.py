@@ -76,8 +76,8 @@ def covers(interval, value):
 def test_a_regression_of_any_scale_matches_scikit_learn(offset, scale):
     outputs, targets = offset + scale * SIGNAL, offset + scale * (SIGNAL + NOISE)
     found = pool(measure(array_task(outputs, targets)))
-    assert covers(found["metrics"]["mae"], reference.mean_absolute_error(targets, outputs))
-    assert covers(found["metrics"]["rmse"], reference.root_mean_squared_error(targets, outputs))
+    assert covers(found["metrics"]["clipped_mae"], reference.mean_absolute_error(targets, outputs))
+    assert covers(found["metrics"]["clipped_rmse"], reference.root_mean_squared_error(targets, outputs))
     assert covers(found["skill"], reference.r2_score(targets, outputs))
 
 
@@ -110,7 +110,7 @@ def test_a_person_moves_each_sum_by_at_most_one(monkeypatch, value):
 def estimate_mae(counts, count, noise=0.0):
     """Return the MAE from the number of errors of each size, whose noise has a standard deviation of 10."""
     errors = np.array([counts.get(size, 0) for size in MAGNITUDES_B]) + noise
-    return estimate_regression_errors([RegressionSums(5.0, errors, np.zeros(5))], count)["mae"].value
+    return estimate_regression_errors([RegressionSums(5.0, errors, np.zeros(5))], count)["clipped_mae"]["value"]
 
 
 def test_a_peak_of_the_noise_is_not_taken_for_huge_errors():
@@ -176,7 +176,7 @@ def test_a_scikit_learn_regressor_reports_its_error():
     task = sklearn_task(
         name="toy", estimator=SGDRegressor(), data=lambda: table, test_data=lambda: table, num_features=1
     )
-    assert covers(pool(measure(task))["metrics"]["mae"], np.abs(NOISE).mean())
+    assert covers(pool(measure(task))["metrics"]["clipped_mae"], np.abs(NOISE).mean())
 
 
 def test_the_loss_gives_an_auc_and_own_metrics_keep_their_values():

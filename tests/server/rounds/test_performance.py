@@ -77,7 +77,7 @@ def test_intervals_cover_the_truth(shift):
     for name, true in truths.items():
         intervals = [one.estimate(name) for one in found]
         assert np.mean([one.low <= true <= one.high for one in intervals]) > 0.92
-    for name, true in {"rate_ratio": 1, "slope": 1}.items() if shift else ():
+    for name, true in {"rate_ratio": 1, "trimmed_slope": 1}.items() if shift else ():
         intervals = [risks[name] for one in found[:100] if name in (risks := one.assess_risks())]
         assert np.mean([one["low"] <= true <= one["high"] for one in intervals]) > 0.9
     approved = np.mean([assess_skill(one).margin > 1 for one in found])
@@ -140,8 +140,11 @@ def test_calibration_is_judged_apart_from_ranking(plan, factor, offset, beats):
     outcome = evaluate(plan, [(scores, labels)])
     wanted = {
         "rate_ratio": expit(scores).mean() / labels.mean(),
-        "slope": LogisticRegression(C=1e9).fit(scores[:, None], labels).coef_[0, 0],
-        "excess_loss": log_loss(labels, expit(scores)) - log_loss(labels, np.full(6000, labels.mean())),
+        "slope" if plan is EXACT else "trimmed_slope": LogisticRegression(C=1e9)
+        .fit(scores[:, None], labels)
+        .coef_[0, 0],
+        "excess_loss" if plan is EXACT else "clipped_excess_loss": log_loss(labels, expit(scores))
+        - log_loss(labels, np.full(6000, labels.mean())),
     }
     found = {name: one["value"] for name, one in outcome.pooled["performance"]["risks"].items()}
     assert found == pytest.approx(wanted, rel=0.01 if plan is EXACT else 0.3)
