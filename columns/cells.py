@@ -33,6 +33,8 @@ _NUMBER = re.compile(r"[+-]?(\d+(\.\d*)?|\.\d+)([eE][+-]?\d{1,3})?")
 _MAX_WHOLE_LENGTH = 1000
 _PIECE = re.compile(r"(?s).{1,200}[^\x00-\x7f]{0,200}")  # ends before an ASCII character, if one is near
 _INTEGER_AS_FLOAT = re.compile(r"^(-?\d+)\.0+$")
+_PADDED_CODE = re.compile(r"\d+\.\d*[1-9]0+|\d{3}\.00")  # programs write 1.0 and 1.00 for 1, but ICD-9 has 250.00
+_MAX_PADDING = 8
 _NUMBER_TYPES = (int, float, Decimal, np.integer, np.floating, np.bool_)
 _MAX_LISTED_COLUMNS = 50
 
@@ -148,20 +150,33 @@ def to_number(value: object) -> float:
 
 
 def to_key(value: object) -> str:
-    """Return the text by which a category is compared. Case and spacing are ignored; 1, "1.0" and true are equal."""
+    """Return the text by which a value is compared. Case and spacing are ignored; 1, "1.0" and true are equal."""
     number = to_number(value)
     return repr(number + 0.0) if math.isfinite(number) else normalise(value).casefold()
 
 
-def find_categories(column_R: npt.NDArray[Any], categories: Sequence[str]) -> npt.NDArray[np.int64]:
+def to_code(value: object) -> str:
+    """Return the ``to_key`` of a category, except that text keeps its last zeros: "250.10" is not "250.1"."""
+    if isinstance(value, str | bytes) and _PADDED_CODE.fullmatch(text := normalise(value)):
+        return text
+    return to_key(value)
+
+
+def list_codes(value: object) -> list[str]:
+    """Return each ``to_code`` that a value matches. A number has lost its last zeros, so it matches any of them."""
+    padded = () if isinstance(value, str | bytes) else (to_key(value) + "0" * n for n in range(1, _MAX_PADDING))
+    return [to_code(value), *filter(_PADDED_CODE.fullmatch, padded)]
+
+
+def find_categories(column_R: npt.NDArray[Any], categories: Sequence[str | float]) -> npt.NDArray[np.int64]:
     """Return the index of each cell's category, or -1 if the cell is missing or matches none.
 
     A reader turns a column of "yes" and "no" into 1 and 0, so these numbers also match such words.
     """
-    indices = {to_key(category): index for index, category in enumerate(categories)}
+    indices = {code: index for index, category in enumerate(categories) for code in list_codes(category)}
     truths = {index: to_key(BOOLEANS[key]) for key, index in indices.items() if key in BOOLEANS}
     indices = {key: index for index, key in truths.items() if list(truths.values()).count(key) == 1} | indices
-    return map_cells(column_R, lambda value: indices.get(to_key(value), -1), -1).astype(np.int64)
+    return map_cells(column_R, lambda cell: max(indices.get(one, -1) for one in list_codes(cell)), -1).astype(np.int64)
 
 
 def map_cells(column_R: npt.NDArray[Any], function: Callable[[Any], float], missing: float) -> npt.NDArray[Any]:

@@ -10,7 +10,7 @@ from typing import Annotated, Any, Literal
 from pydantic import Field, field_validator, model_validator
 
 from ..core.configuration import Settings
-from .cells import to_key
+from .cells import to_code
 
 Column = Annotated[str, Field(min_length=1, max_length=200)]
 
@@ -77,11 +77,11 @@ class Variable(Settings):
         return self
 
     def index_spellings(self) -> dict[str, str]:
-        """Return the category of each spelling, by the spelling's ``to_key``."""
+        """Return the category of each spelling, by the spelling's ``to_code``."""
         index: dict[str, str] = {}
         for name, others in self.categories.items():
             for spelling in (name, *others):
-                if (known := index.setdefault(to_key(spelling), name)) != name:
+                if (known := index.setdefault(to_code(spelling), name)) != name:
                     raise ValueError(f"{spelling!r} could mean the category {known!r} or {name!r}")
         return index
 

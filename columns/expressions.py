@@ -24,7 +24,7 @@ from ..errors import ConfigError
 from .cells import find_categories, to_key
 
 Floats = npt.NDArray[np.float64]
-Match = Callable[[str, Sequence[str]], npt.NDArray[np.int64]]
+Match = Callable[[str, Sequence[str | float]], npt.NDArray[np.int64]]
 
 
 class Source(Protocol):
@@ -112,7 +112,7 @@ class Expression:
         if len(text) > MAX_LENGTH:
             raise ValueError(f"an expression has {len(text)} characters, expected at most {MAX_LENGTH}")
         self.columns: list[str] = []
-        self.literals: list[tuple[str, str]] = []
+        self.literals: list[tuple[str, str | float]] = []
         self.has_dates = False
         self._shared: dict[ast.expr, Formula] = {}
         try:
@@ -230,7 +230,7 @@ class Expression:
             case (ast.Name(name), ast.Constant(value)) | (ast.Constant(value), ast.Name(name)):
                 is_equality = isinstance(sign, ast.Eq | ast.NotEq)
                 if is_equality:
-                    self.literals.append((name, str(value)))
+                    self.literals.append((name, value if isinstance(value, float) else str(value)))
 
                 def compare_with_constant(scope: _Scope) -> Result:
                     _refuse_codes(scope.table, name, [str(value)])
@@ -243,7 +243,8 @@ class Expression:
         return compare
 
     def _compile_membership(self, name: str, items: list[ast.expr], *, negate: bool) -> Formula:
-        values = [str(item.value) if isinstance(item, ast.Constant) else ast.unparse(item) for item in items]
+        given = [item.value if isinstance(item, ast.Constant) else ast.unparse(item) for item in items]
+        values = [one if isinstance(one, float) else str(one) for one in given]
         if any(isinstance(node, ast.Name) for item in items for node in ast.walk(item)):
             raise ValueError(f"the values that {name} is compared with need quotation marks")
         self.columns.append(name)
@@ -287,7 +288,7 @@ def _refuse(hint: str) -> ConfigError:
     return ConfigError("an expression does not suit the table's columns", hint=hint)
 
 
-def _refuse_codes(table: Source, name: str, values: Sequence[str]) -> None:
+def _refuse_codes(table: Source, name: str, values: Sequence[str | float]) -> None:
     """Refuse a value that may be meant as a stored code, because the column holds its labels instead."""
     for code, label in table.get_labels(name).items():
         if to_key(code) in map(to_key, values) and to_key(code) != to_key(label):
@@ -361,12 +362,12 @@ def _join(conditions: list[Formula], decisive: bool, scope: _Scope) -> Result:
     return Result(np.where(is_decided_R, decisive, np.where(np.isnan(inputs).any(axis=0), np.nan, not decisive)))
 
 
-def _find_members(name: str, values: list[str], negate: bool, scope: _Scope) -> Result:
+def _find_members(name: str, values: list[str | float], negate: bool, scope: _Scope) -> Result:
     table = scope.table
     _refuse_codes(table, name, values)
     if table.get_kind(name) == "date":
         try:
-            is_member_R = np.isin(table.days(name), [*map(_parse_date, values)])
+            is_member_R = np.isin(table.days(name), [_parse_date(str(one)) for one in values])
         except ValueError:
             raise _refuse(f"{name} holds dates; write a date as '2024-12-31', and test for none with missing") from None
     else:

@@ -15,7 +15,7 @@ from functools import lru_cache
 
 import numpy as np
 
-from ...columns.cells import to_key, to_number
+from ...columns.cells import list_codes, to_code, to_key, to_number
 from ...columns.dictionary import Variable
 from ...columns.expressions import Expression
 from ...core.booleans import BOOLEANS
@@ -128,22 +128,22 @@ def _check_expression(text: str, variables: Mapping[str, Variable]) -> None:
         raise ValueError(f"{text!r}: {error}; {error.hint}") from None
 
 
-def _check_literal(name: str, value: str, variable: Variable) -> None:
+def _check_literal(name: str, value: str | float, variable: Variable) -> None:
     """Refuse a value that no record can have, since ``sex != 'femal'`` would select everybody."""
     if variable.type == "number":
         if np.isnan(to_number(value)):
             raise ValueError(f"{name} is a number, so it is never {value!r}: compare it with a number")
-    elif to_key(value) not in _index_levels(tuple(variable.categories)):
+    elif _index_levels(tuple(variable.categories)).keys().isdisjoint(list_codes(value)):
         levels = variable.categories or ("yes", "no")
         raise ValueError(f"{name} is never {value!r}: use one of {', '.join(map(repr, levels))}")
 
 
 @lru_cache(maxsize=64)
 def _index_levels(categories: tuple[str, ...]) -> dict[str, int]:
-    """Return the index of each category by its ``to_key``, or without categories, the value of each boolean word."""
+    """Return the index of each category by its ``to_code``, or without categories, the value of each boolean word."""
     if not categories:
         return {to_key(word): int(value) for word, value in BOOLEANS.items()}
-    return {to_key(name): index for index, name in enumerate(categories)}
+    return {to_code(name): index for index, name in enumerate(categories)}
 
 
 @lru_cache(maxsize=64)
@@ -184,13 +184,13 @@ class _Source:
     def index_people(self) -> None:
         raise ConfigError("a query has one record per person", hint="set combine in [dictionary] instead")
 
-    def match(self, name: str, values: Sequence[str]) -> Integers:
+    def match(self, name: str, values: Sequence[str | float]) -> Integers:
         variable = self.variables[name]
-        wanted = [to_number(one) for one in values]
+        wanted = [[to_number(one)] for one in values]
         if variable.type != "number":
             levels = _index_levels(tuple(variable.categories))
-            wanted = [levels[to_key(one)] for one in values]
+            wanted = [[levels[code] for code in list_codes(one) if code in levels] for one in values]
         indices_R = np.full(len(self), -1)
-        for index, number in enumerate(wanted):
-            indices_R[self.columns[name] == number] = index
+        for index, numbers in enumerate(wanted):
+            indices_R[np.isin(self.columns[name], numbers)] = index
         return indices_R

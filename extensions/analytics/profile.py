@@ -9,6 +9,7 @@ Shape suffixes: R records, K counters.
 from __future__ import annotations
 
 import hashlib
+from collections.abc import Callable
 from itertools import pairwise
 from typing import Any
 
@@ -16,7 +17,7 @@ import numpy as np
 import numpy.typing as npt
 
 from ...columns.cells import find_categories as find_categories
-from ...columns.cells import map_cells, read_numbers
+from ...columns.cells import map_cells, read_numbers, to_code
 from ...columns.cells import to_key as to_key
 from ...columns.cells import to_number as to_number
 from .answer import Estimate, Integers, estimate, is_small_count, suppress_estimate
@@ -25,11 +26,11 @@ from .query import Profile
 MISSING = "missing"
 
 
-def find_buckets(column_R: npt.NDArray[Any], num_buckets: int) -> Integers:
+def find_buckets(column_R: npt.NDArray[Any], num_buckets: int, key: Callable[[object], str] = to_code) -> Integers:
     """Return the hash bucket of each cell's category, or -1 if the cell is missing."""
 
     def hash_cell(value: object) -> int:
-        digest = hashlib.sha256(b"foedus/category/" + to_key(value).encode(errors="surrogatepass")).digest()
+        digest = hashlib.sha256(b"foedus/category/" + key(value).encode(errors="surrogatepass")).digest()
         return int.from_bytes(digest[:8]) % num_buckets
 
     return map_cells(column_R, hash_cell, -1).astype(np.int64)

@@ -11,9 +11,8 @@ import numpy as np
 
 from ...columns.dictionary import Variable
 from ...models.card import Table
-from ..analytics.profile import find_buckets
 from .model import TabularModel
-from .preprocessing import MAX_DEVIATIONS, NUM_BUCKETS, Categorical, Classes, Numeric
+from .preprocessing import MAX_DEVIATIONS, Categorical, Classes, Numeric
 
 
 def describe_model(model: TabularModel) -> dict[str, list[str | Table]]:
@@ -68,6 +67,6 @@ def _list_terms(feature: Numeric | Categorical, variable: Variable | None) -> It
             yield f"{feature.column} is missing", feature.missing, 1.0
         return
     known = list(variable.categories) if variable else []
-    names = {-1: "missing"} | dict(zip(find_buckets(np.array(known, object), NUM_BUCKETS).tolist(), known, strict=True))
+    names = {-1: "missing"} | dict(zip(feature.find_buckets(np.array(known, object)).tolist(), known, strict=True))
     for bucket, share in feature.shares.items():
         yield f"{feature.column} is {names.get(bucket, f'hash {bucket}')}", share, 1.0

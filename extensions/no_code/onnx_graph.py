@@ -14,15 +14,14 @@ import numpy as np
 import numpy.typing as npt
 
 from ...client_sdk.tasks.interchange.onnx_export.verification import GRAPH, OPSET, Case, verify_graph
-from ...columns.cells import to_key
+from ...columns.cells import to_code
 from ...columns.dictionary import Variable
 from ...core.booleans import BOOLEANS
 from ...core.extras import explain_imports
 from ...errors import ConfigError
 from ...models.interchange.matching import format_names
-from ..analytics.profile import find_buckets
 from .model import TabularModel
-from .preprocessing import MAX_DEVIATIONS, NUM_BUCKETS, Categorical, Classes, Numeric
+from .preprocessing import MAX_DEVIATIONS, Categorical, Classes, Numeric
 
 with explain_imports():
     import onnx
@@ -159,7 +158,7 @@ def _collect_spellings(
             hint=f"list each column's values, as in --categories '{unnamed[0]}=a,b,c' (categories= in Python)",
         )
     for name, spellings in found.items():
-        buckets = find_buckets(np.array(list(spellings.values()), object), NUM_BUCKETS)
+        buckets = features[name].find_buckets(np.array(list(spellings.values()), object))
         unlisted = features[name].shares.keys() - {-1, *buckets.tolist()}
         share = sum(features[name].shares[bucket] for bucket in unlisted)
         if share >= _NOISE_SHARE:
@@ -176,7 +175,7 @@ def _spell(feature: Categorical, variable: Variable | None, listed: Sequence[str
         spellings |= dict.fromkeys((name, *others), name)
     agreed = variable.index_spellings() if variable else {}
     for text in map(str, listed):
-        key = to_key(text)
+        key = to_code(text)
         cell: Any = agreed.get(key, text)
         if key in BOOLEANS and feature.find_unusual(np.array([cell], object))[0]:
             cell = BOOLEANS[key]  # a table with only "yes" and "no" is read as booleans

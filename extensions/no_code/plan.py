@@ -88,7 +88,7 @@ class Tabular(Settings):
         if self.classes and self.model == "linear":
             raise ValueError('"linear" predicts a number: set model = "logistic", or remove classes')
         if len(self.classes) == 1 or len(set(map(to_key, self.classes))) != len(self.classes):
-            raise ValueError("classes needs two or more labels that differ in more than case or spacing")
+            raise ValueError("classes needs two or more labels that differ in more than case, spacing or last zeros")
         if "hidden" in self.model_fields_set and self.model != "mlp":
             raise ValueError('hidden needs model = "mlp"')
         return self

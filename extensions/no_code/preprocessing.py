@@ -12,7 +12,7 @@ import numpy as np
 import numpy.typing as npt
 from pydantic import Field, SerializerFunctionWrapHandler, model_serializer
 
-from ...columns.cells import find_categories, find_present, read_numbers
+from ...columns.cells import find_categories, find_present, read_numbers, to_code, to_key
 from ...columns.dictionary import Column, Dictionary
 from ...core.configuration import Settings
 from ..analytics.profile import find_buckets
@@ -64,10 +64,11 @@ class Categorical(Settings):
     """A categorical column, encoded one-hot and centred. Rare and unseen categories activate no input.
 
     Attributes:
+        kind: "codes", or "categorical" in a stored model to which the texts "250.1" and "250.10" are one category.
         shares: The share of each frequent category, by its hash bucket. Bucket -1 stands for missing values.
     """
 
-    kind: Literal["categorical"] = "categorical"
+    kind: Literal["codes", "categorical"] = "codes"
     column: Column
     shares: dict[Annotated[int, Field(ge=-1, lt=NUM_BUCKETS)], Share] = Field(min_length=1)
 
@@ -76,14 +77,18 @@ class Categorical(Settings):
         """Number of inputs."""
         return len(self.shares)
 
+    def find_buckets(self, column_R: npt.NDArray[Any]) -> npt.NDArray[np.int64]:
+        """Return each cell's hash bucket."""
+        return find_buckets(column_R, NUM_BUCKETS, to_code if self.kind == "codes" else to_key)
+
     def encode(self, column_R: npt.NDArray[Any]) -> Floats:
         """Return the column's inputs."""
-        active_RI = find_buckets(column_R, NUM_BUCKETS)[:, None] == np.array(list(self.shares))
+        active_RI = self.find_buckets(column_R)[:, None] == np.array(list(self.shares))
         return np.asarray(active_RI - np.array(list(self.shares.values())))
 
     def find_unusual(self, column_R: npt.NDArray[Any]) -> npt.NDArray[np.bool_]:
         """Mark the rare and unseen categories."""
-        return ~np.isin(find_buckets(column_R, NUM_BUCKETS), [-1, *self.shares])
+        return ~np.isin(self.find_buckets(column_R), [-1, *self.shares])
 
 
 class Classes(Settings):

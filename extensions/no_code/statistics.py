@@ -14,7 +14,7 @@ from itertools import starmap
 
 import numpy as np
 
-from ...columns.cells import find_categories
+from ...columns.cells import find_categories, to_number
 from ...errors import ConfigError
 from ...privacy.events import SkellamSum
 from ...privacy.mechanisms.discrete import MAX_DEVIATION
@@ -377,7 +377,8 @@ def _count_target(
     """Check that the target's values suit the model. Return a positive count per class, the rows and their flow."""
     name, counts_C = repr(tabular.target), np.zeros(len(tabular.labels))
     if tabular.labels:
-        cells = np.array([*tabular.labels, 0, 1], object)  # "no" and "yes" may have been read as numbers
+        # "no", "yes" and "0.50" may have been read as numbers.
+        cells = np.array([*tabular.labels, *map(to_number, tabular.labels), 0, 1], object)
         classes = dict(zip(find_buckets(cells, NUM_BUCKETS), find_categories(cells, tabular.labels), strict=True))
         other = 0.0
         for bucket, count in labels.buckets.items():

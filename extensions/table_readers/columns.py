@@ -121,7 +121,11 @@ class _Draft:
 
 
 def infer_kind(cells: Cells, kept: Collection[str] = ()) -> Kind:
-    """Return the type that most cells have. Numbers that would lose leading zeros or digits make a column text."""
+    """Return the type that most cells have. Numbers that would lose leading zeros or digits make a column text.
+
+    Raises:
+        ConfigError: the cells may be numbers or codes.
+    """
     present = ~(cells.missing_D | cells.unknown_D)
     if not present.any():
         return "text" if cells.unknown_D.any() else "number"
@@ -139,7 +143,10 @@ def infer_kind(cells: Cells, kept: Collection[str] = ()) -> Kind:
     # Many different numbers beside one frequent phrase, such as "not weighed", are still a column of numbers.
     if 2 * sum(numeric) < sample.total() and len(numeric) < max(_MIN_DIFFERENT_NUMBERS, len(sample) / 2):
         return "text"
-    return "text" if _has_identifiers(cells, present) or _has_bands(cells, present) else "number"
+    if _has_identifiers(cells, present) or _has_bands(cells, present):
+        return "text"
+    _refuse_padded_codes(cells, present)
+    return "number"
 
 
 def convert_columns(
@@ -238,6 +245,19 @@ def _has_identifiers(cells: Cells, present: Mask) -> bool:
         return True
     has_zeros = (to_mask(pc.starts_with(integers, "0")) & (lengths > 1)).any()
     return bool(has_zeros) and not find_substrings(cells.text_D.filter(present), *MARKS)
+
+
+def _refuse_padded_codes(cells: Cells, present: Mask) -> None:
+    """Refuse 250.10 beside 250.1, as in ICD-9. Measurements of other sizes often have a varying number of decimals."""
+    padded = present & find_matches(cells.text_D, r"^\d{3}\.\d0$")
+    short = {text[:-1] for text in pc.unique(cells.text_D.filter(padded)).to_pylist()}
+    if short and (doubtful := present & find_among(cells.text_D, short)).any():
+        raise cells.refuse(
+            doubtful,
+            "has values that differ only in a last zero, and may be different codes",
+            f"the column also has '{cells.locate(doubtful)[1]}0'; add {flag('type', f'{cells.name}:text')} if these "
+            f"are codes, otherwise {flag('type', f'{cells.name}:number')}",
+        )
 
 
 def _has_bands(cells: Cells, present: Mask) -> bool:

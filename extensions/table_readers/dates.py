@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Collection
 from contextlib import suppress
-from datetime import datetime, time, timedelta
+from datetime import UTC, datetime, time, timedelta
 
 from .cells import Cells
 from .grid import Strings, flag
@@ -37,7 +37,7 @@ def convert_dates(cells: Cells, date_format: str | None, kept: Collection[str] =
     """Return each distinct cell as ISO 8601 text, or "" if it is missing. A ``kept`` word is an unknown date.
 
     Raises:
-        ConfigError: a cell is not a date, or the order of day and month is not evident.
+        ConfigError: a cell is not a date, or its century or the order of day and month is not evident.
     """
     present, text = ~(cells.missing_D | cells.unknown_D), cells.text_D
     day_first = True
@@ -58,6 +58,14 @@ def convert_dates(cells: Cells, date_format: str | None, kept: Collection[str] =
             f"{flag('date-format', '%d/%m/%y')} or {flag('date-format', SERIAL_FORMAT)}, "
             f"or {flag('type', f'{cells.name}:text')}",
         )
+    if date_format and re.search("%[yx]", date_format):  # strptime reads the years 00 to 68 as 2000 to 2068
+        late = find_matches(dates, f"^({'|'.join(map(str, range(datetime.now(UTC).year + 2, 2069)))})-")
+        if (late := late & ~find_filled(rewrite(text, late, lambda cell: _convert(cell, None, day_first)))).any():
+            raise cells.refuse(
+                late,
+                "has two-digit years whose century is ambiguous",
+                "it may be a birth in the last century or a date in the future; export the years with four digits",
+            )
     return dates
 
 

@@ -66,6 +66,13 @@ MUTATIONS = {
     "sites-risks-unchecked": Mutation(
         "assess_counts", "test_a_site_with_wrong_risks_is_named", "len(pooled.risk_curves) == 1", "False"
     ),
+    "clipped-mean-has-the-plain-name": Mutation(
+        "add_means", "test_a_regression_of_any_scale_matches_scikit_learn", "name_clipped(name)", "name"
+    ),
+    "padded-codes-merge": Mutation("_refuse_padded_codes", "test_codes_that_are_all_numbers_need_a_type"),
+    "century-is-guessed": Mutation(
+        "convert_dates", "test_a_birth_is_not_moved_to_the_future", "re.search('%[yx]', date_format)", "False"
+    ),
     "verdict-hides-its-gaps": Mutation(
         "describe_unchecked",
         "test_without_counts_the_verdict_says_what_it_could_not_check",

@@ -14,7 +14,7 @@ import numpy as np
 import numpy.typing as npt
 from pydantic import BeforeValidator, Field, SerializerFunctionWrapHandler, model_serializer
 
-from ....columns.cells import to_key
+from ....columns.cells import to_code
 from ....columns.dictionary import Variable
 from ....core.configuration import Settings
 from ..answer import Integers
@@ -243,9 +243,9 @@ class OutcomeMethod(Method):
         """Return the category that is named as the event, or raise ``ValueError`` if the column lacks it."""
         if self.event_value is None:
             return None
-        variable, key = context.variables[self.outcome_column], to_key(self.event_value)
+        variable, key = context.variables[self.outcome_column], to_code(self.event_value)
         if not variable.categories:
-            if key in (to_key(1), "yes"):
+            if key in (to_code(1), "yes"):
                 return None
             raise ValueError(
                 f"event_value = {self.event_value!r} needs categories: define {self.outcome_column!r} in [dictionary] "

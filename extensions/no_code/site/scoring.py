@@ -16,7 +16,7 @@ import numpy.typing as npt
 
 from ....client_sdk.policy.tables.options import ReadOptions, get_setting
 from ....client_sdk.storage.home import SiteHome
-from ....columns.cells import find_present
+from ....columns.cells import find_present, list_codes, to_number
 from ....columns.dictionary import Variable
 from ....core.extras import explain_imports
 from ....core.overwrite import write_output
@@ -135,7 +135,8 @@ def predict(
     table = _read_features(file, features, options, person)
     dictionary = tabular.preprocessing.dictionary or {}
     doubts = [_describe_doubt(table, feature, dictionary.get(feature.column)) for feature in features]
-    table = _apply_dictionary(table, dictionary)
+    merged = [one.column for one in features if one.kind == "categorical" and one.column in dictionary]
+    table = _apply_dictionary(table, dictionary | {name: _accept_padding(dictionary[name]) for name in merged})
     columns = {feature.column: _read_feature(table, feature) for feature in features}
     unusual = [
         describe_unusual(one, columns[one.column], table.rows, is_accepted=accept_columns or one.column in dictionary)
@@ -160,8 +161,8 @@ def _read_features(
         return read(names)
     except ConfigError as error:
         unreadable = find_unreadable(read, names, error)
-        codes = [one.column for one in features if isinstance(one, Categorical) and one.column in unreadable]
-        types = {name: "text" for name in codes if get_setting(options.types, name) is None}
+        kinds = {one.column: "text" if isinstance(one, Categorical) else "number" for one in features}
+        types = {name: kinds[name] for name in unreadable if get_setting(options.types, name) is None}
         if not types:
             raise
     return read(names, options=options.model_copy(update={"types": types | options.types}))
@@ -173,6 +174,15 @@ def _list_filled(table: Table, features: Sequence[Numeric | Categorical]) -> dic
         for row in table.rows[~find_present(_read_feature(table, feature))].tolist():
             filled.setdefault(row, []).append(feature.column)
     return dict(sorted(filled.items()))
+
+
+def _accept_padding(variable: Variable) -> Variable:
+    """Let a category that is a number match it with any last zeros."""
+    categories = dict(variable.categories)
+    for spelling, name in variable.index_spellings().items():
+        if np.isfinite(number := to_number(spelling)):
+            categories[name] += tuple(list_codes(number))
+    return variable.model_copy(update={"categories": categories})
 
 
 def _apply_dictionary(table: Table, dictionary: Mapping[str, Variable]) -> Table:
@@ -202,8 +212,11 @@ def _read_feature(table: Table, feature: Numeric | Categorical) -> npt.NDArray[A
     if isinstance(feature, Numeric):
         return table.numbers(feature.column)
     values_R, column = table.values(feature.column), table.columns[feature.column]
-    if column.kind != "boolean" or column.text_D is None:
+    if column.numbers_D is None or column.text_D is None:
         return values_R
-    # A file with only "yes" and "no" is read as booleans, but the model knows the words if training saw a third one.
-    words_R = table.spell_as(feature.column, column.text_D.to_pylist())
+    # A file with only "yes" and "no", or only 250.10, is read as numbers, but training may have seen them among text.
+    words = column.text_D.to_pylist()
+    if column.kind == "number":
+        words = [word for word, number in zip(words, column.numbers_D, strict=True) if word in list_codes(number)]
+    words_R = table.spell_as(feature.column, words)
     return np.where(feature.find_unusual(words_R), values_R, words_R)

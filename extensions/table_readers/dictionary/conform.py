@@ -16,7 +16,7 @@ import numpy as np
 import pyarrow as pa
 
 from ....client_sdk.policy.tables.options import fold_name, get_setting
-from ....columns.cells import to_key
+from ....columns.cells import list_codes, to_key
 from ....columns.dictionary import Variable
 from ....errors import ConfigError
 from ..cells import collect_spellings
@@ -166,10 +166,12 @@ def _explain_other_unit(name: str, suggested: str, target: str) -> ConfigError:
 
 
 def _conform_categories(table: Table, name: str, variable: Variable) -> Column:
-    _refuse_lost_categories(table, name, variable.index_spellings())
+    _refuse_lost_categories(table, name, index := variable.index_spellings())
     column, wrong_R = map_categories(table, name, variable)
     fix = f"map them with {flag('replace', f'{name}:OLD=NEW')} or leave them out with {flag('missing', f'{name}:OLD')}"
     fix += f"; {_suggest_codes(name)}" if table.get_labels(name) else ""
+    if table.get_kind(name) == "number" and len(index) > len(set(map(to_key, index))):
+        fix = f"as numbers, codes lose their last zeros, so add {flag('type', f'{name}:text')}, or else {fix}"
     _refuse(table, name, wrong_R, f"not among {', '.join(map(repr, variable.categories))}", fix)
     return column
 
@@ -187,7 +189,8 @@ def map_categories(table: Table, name: str, variable: Variable) -> tuple[Column,
     def find_category(cell: object) -> str | None:
         # The key of TRUE is that of 1, which the dictionary may list as a code for "no".
         is_truth = column.kind == "boolean" or str(cell).lower() in ("true", "false")
-        return (is_truth and truths.get(to_key(cell))) or index.get(to_key(cell))
+        names = {index[code] for code in list_codes(cell) if code in index}  # the number 250.1 may have been 250.10
+        return (is_truth and truths.get(to_key(cell))) or (names.pop() if len(names) == 1 else None)
 
     names_D = [None if cell is None else find_category(cell) for cell in encoded.dictionary.to_pylist()]
     codes_R = encoded.indices.to_numpy()

@@ -14,7 +14,7 @@ import numpy as np
 import tomlkit
 
 from ....client_sdk.policy.tables.layout import MIN_PEOPLE
-from ....columns.cells import to_key
+from ....columns.cells import to_code
 from ..table import Table
 from .combine import count_varying
 
@@ -74,7 +74,7 @@ def _draft_number(values: Any, unit: str) -> dict[str, Any]:
 
 
 def _draft_category(name: str, cells: list[str], people: list[Any], warnings: list[str]) -> dict[str, Any] | None:
-    keys = {cell: to_key(cell) for cell in dict.fromkeys(cells)}
+    keys = {cell: to_code(cell) for cell in dict.fromkeys(cells)}
     counts = Counter(key for key, _ in {(keys[cell], person) for cell, person in zip(cells, people, strict=True)})
     spellings = {key: cell for cell, key in reversed(keys.items()) if len(cell) <= 200}
     frequent = sorted(cell for key, cell in spellings.items() if counts[key] >= MIN_PEOPLE)

@@ -15,7 +15,7 @@ from foedus.client_sdk.adaptation.scores import Classified, Scores, deal_groups
 from foedus.errors import ConfigError
 from foedus.models.modelfile import Model
 from scipy import stats
-from sklearn.metrics import recall_score, roc_auc_score
+from sklearn.metrics import accuracy_score, balanced_accuracy_score, recall_score, roc_auc_score
 from torch import nn
 from torch.nn.functional import binary_cross_entropy_with_logits, cross_entropy, l1_loss, mse_loss
 from torch.nn.utils import parametrizations, prune
@@ -69,6 +69,9 @@ def test_metrics_match_scikit_learn(metrics):
     assert result.metrics["loss"].value == pytest.approx(float(cross_entropy(logits, labels)))
     recalls = [result.classes[name]["sensitivity"].value for name in "01"]
     assert recalls == pytest.approx(recall_score(labels, logits.argmax(1), average=None))
+    assert result.metrics["mean_recall"].value == pytest.approx(balanced_accuracy_score(labels, logits.argmax(1)))
+    assert result.metrics["accuracy"].value == pytest.approx(accuracy_score(labels, logits.argmax(1)))
+    assert result.metrics.keys() == {"auc", "loss", "mean_recall", "accuracy"}
 
 
 def test_intervals_cover_the_mean_if_a_persons_examples_are_equal():

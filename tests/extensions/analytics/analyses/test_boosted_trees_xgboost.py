@@ -141,6 +141,8 @@ def test_xgboost_predicts_the_reported_numbers(unit):
     error = np.abs(outcomes[test] - predicted).mean()
     assert error / statistics["Mean absolute error"] == pytest.approx(1, rel=1e-5)
     assert metrics.r2_score(outcomes[test], predicted.astype(float)) == pytest.approx(statistics["R²"], abs=1e-6)
+    error = metrics.root_mean_squared_error(outcomes[test], predicted.astype(float))
+    assert error / statistics["Root mean squared error"] == pytest.approx(1, rel=1e-5)
 
 
 def test_xgboost_recodes_categories_in_another_order():
