@@ -112,7 +112,7 @@ def test_follow_up_time_equals_pandas_and_converts_to_years(tmp_path):
 
 
 def test_likely_mistakes_get_a_note(tmp_path):
-    (file := tmp_path / "t.csv").write_text("born,left,ward,stage\n03/04/52,03/04/21,ICU,1\n03/04/80,9999-12-31,ICU,\n")
+    (file := tmp_path / "t.csv").write_text("born,left,ward,stage\n03/04/22,03/04/21,ICU,1\n03/04/80,9999-12-31,ICU,\n")
     derive = {"age": "days(born, left)", "late": "stage == 4"}
     options = ReadOptions(derive=derive, where=("ward in ('ICU', 'surgrey')", "stage < 3"), date_format="%d/%m/%y")
     notes = "\n".join(read_table(file, list(derive), options).notes)

@@ -16,6 +16,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 from foedus.client_sdk.commands.data_options import read_options
+from foedus.client_sdk.policy.tables.options import ReadOptions
 from foedus.errors import ConfigError
 from foedus.extensions.table_readers.reader import read_table
 
@@ -222,7 +223,7 @@ def test_none_is_doubtful_where_a_number_column_uses_it(read):
 
 def test_numbers_and_categories_of_one_column(tmp_path):
     (path := tmp_path / "a.csv").write_text("code;month;smoker\n250.1;01;ja\n250.10;12;nein\n1.0;;ja\n")
-    table = read_table(path, spellings=True, original=True)
+    table = read_table(path, options=ReadOptions(types={"code": "number"}), spellings=True, original=True)
     assert table.spell_as("CODE", ["250.1", "250.10", "1"]).tolist() == ["250.1", "250.10", 1.0]
     assert table.spell_as("smoker", ["yes", "no"]).tolist() == ["yes", "no", "yes"]
     assert table.numbers("month")[:2].tolist() == [1, 12]

@@ -22,7 +22,7 @@ from plain_runs import plain_plan
 from scipy.special import expit
 from scipy.stats import binomtest, norm
 from sklearn.linear_model import LogisticRegression
-from sklearn.metrics import log_loss, recall_score, roc_auc_score
+from sklearn.metrics import balanced_accuracy_score, log_loss, recall_score, roc_auc_score
 
 BINARY = PooledMetrics("binary")
 NOISY = BINARY.layout.restrict(["auc"], noisy=True)
@@ -267,3 +267,19 @@ def test_any_counts_give_finite_figures(kind, number):
         outcome = combine_reports(ROBUST, 2, [(site, 50, {"loss": 0.3}) for site in texts], texts)
         assert judge(ROBUST, outcome).status in ("inconclusive", "not_improved", "improved")
         assert all(0 <= value <= 1 for value in outcome.metrics.values())
+
+
+@pytest.mark.parametrize("signal", [0.0, 1.0])
+@pytest.mark.parametrize("num_classes", [5, 70])
+def test_a_private_balanced_accuracy_has_its_interval(num_classes, signal):
+    rng, pooled = np.random.default_rng(0), PooledMetrics("multiclass", num_classes)
+    labels, layout = rng.geometric(2 / num_classes, 1500) % num_classes, pooled.layout.restrict(["f1"], noisy=True)
+    scores = rng.normal(signal * np.eye(num_classes)[labels])
+    deviation = 2 * compute_count_noise(ROBUST.evaluation, 2, layout)
+    draws = rng.normal(pooled.compute(scores, labels).count(layout), deviation, (60, layout.size))
+    skills = [assess_skill(Performance(layout, counts, deviation, 1500)) for counts in draws]
+    exact = {"accuracy": np.mean(labels == scores.argmax(1))}
+    exact["balanced_accuracy"] = balanced_accuracy_score(labels, scores.argmax(1))
+    assert np.mean([one.estimate.low <= exact[one.metric] <= one.estimate.high for one in skills]) > 0.88
+    if not signal:
+        assert np.mean([one.margin > 1 for one in skills]) < 0.1
