@@ -97,7 +97,7 @@ def _compare_accuracy(pooled: Performance, sites: Collection[Performance]) -> It
 def _count_lucky(sites: Collection[Performance]) -> Floats:
     """Return each class's expected number of correct predictions if each site's labels were shuffled."""
     pairs = ((np.maximum(_count_true(site), 0), site.table_C4[:, [TP, FP]].sum(axis=1)) for site in sites)
-    return np.sum([true_C * predicted_C / max(1.0, true_C.sum()) for true_C, predicted_C in pairs], axis=0)
+    return np.asarray(sum(true_C * predicted_C / max(1.0, true_C.sum()) for true_C, predicted_C in pairs), float)
 
 
 def _shuffle_auc(pooled: Performance, sites: Collection[Performance], index: int) -> float:
