@@ -15,7 +15,6 @@ from ..client_sdk.adaptation.engine import adapt, evaluate, open_learner, train_
 from ..client_sdk.adaptation.recipe import split_people
 from ..client_sdk.adaptation.report import ALONE, FEDERATED, SiteComparison
 from ..client_sdk.tasks.interchange.importing import import_model
-from ..client_sdk.tasks.repeats import require_person
 from ..client_sdk.tasks.torch_task import TorchTask
 from ..core.output import table
 from ..core.overwrite import add_checksum, check_output, write_output
@@ -139,8 +138,6 @@ def simulate_gain(
     with use_parameters(settings.training.parameters):
         if any(one.test_data() is None for one in given):
             raise ConfigError("simulate_gain needs held-out records", hint="give each task a test_data")
-        for one in given:
-            require_person(one)
         if isinstance(task, Mapping) and not len(sizes) and alpha is None:
             sites = dict(task)
             pooled = pool_tasks(given)

@@ -49,7 +49,7 @@ def divide_task(task: TorchTask, sites: Sequence[Indices], *, by_class: bool) ->
     test = replace(task, train_data=task.test_data)  # type: ignore[arg-type]
     tasks = {}
     for name, indices in name_sites(sites).items():
-        tasks[name] = replace(task, train_data=_gather([task], indices), declines_person=task.person is None)
+        tasks[name] = replace(task, train_data=_gather([task], indices))
         if by_class:
             labels_N = labels_of(task)
             is_own_N = np.isin(np.arange(len(labels_N)), indices)

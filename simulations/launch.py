@@ -17,7 +17,6 @@ from types import TracebackType
 from typing import Any, Literal
 
 from ..client_sdk.connection.enrolment import mark_split_worker
-from ..client_sdk.policy.ledger.settings import NO_LIMIT
 from ..client_sdk.rounds.loading import InstalledTask
 from ..client_sdk.site import Site
 from ..client_sdk.storage.home import SiteHome
@@ -107,8 +106,6 @@ class RunningFederation(LocalFederation):
         consent = Consent(allow_exact=allow_exact or None)
         for name, file in files.items():
             entry, _ = extensions.table_readers.describe_file(file.path, list(columns), file.person, file.options)
-            if self.policy.get("max_epsilon") != NO_LIMIT:
-                extensions.table_readers.require_table_person(entry, Path())
             home = self.add_host(name)
             register_table(home, "table", entry, consent, ())
             if allow_exact:
@@ -144,8 +141,9 @@ def local_federation(
 
     Unlike a simulation, this runs the deployed code: mutual TLS, site policies, privacy ledgers and the cryptography of
     secure aggregation. Each site has the default policy, so it requires secure aggregation and has a budget of ε = 8.
-    It approves every study by itself, and accepts the exposures that its administrator would be asked about. Ctrl-C
-    does not stop the federation. Torch tasks that name no ``device`` share the first GPU, if there is one. ::
+    It approves every study by itself, and accepts the exposures that its administrator would be asked about. Unlike
+    a real site, it accepts a task or table without ``person``, and then protects single records. Ctrl-C does not stop
+    the federation. Torch tasks that name no ``device`` share the first GPU, if there is one. ::
 
         with foedus.local_federation(task, sites=4) as federation:
             run = federation.client.wait(federation.client.submit("plan.toml", task))
@@ -160,7 +158,7 @@ def local_federation(
             ``simulate_analysis`` takes. It is registered as by ``foedus site data add``. Each site runs in its own
             process.
         columns: The columns of ``tables`` that may be used.
-        person: The column of ``tables`` with the person ID. False protects single rows, even if an ID repeats.
+        person: The column of ``tables`` with the person ID. Without it, ε protects single rows.
         allow_exact: Whether the sites allow exact analyses of ``tables``, such as regressions, also of subgroups.
         folder: A new or empty folder in which to keep the homes and logs. By default they are deleted on closing.
         policy: Top-level keys for each site's ``policy.toml``, such as ``{"max_epsilon": "none"}`` for a plan

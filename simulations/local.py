@@ -380,6 +380,7 @@ class LocalFederation:
         invitation, _ = ask(self.operator, lambda stub: invite(stub, request, roster_key))
         home = SiteHome(self.folder / site)
         run_blocking(join(invitation, home, clock=SystemClock(), tasks=tasks, devices=self._devices))
+        write(home.simulated, "")
         keys = {**self.policy, **(policy or {})}
         home.policy.write_text(_format_toml(keys) + home.policy.read_text())
         if self._approver is not None and "approve_studies" not in keys:

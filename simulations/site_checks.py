@@ -12,12 +12,10 @@ from dataclasses import replace
 from ..client_sdk.diagnostics.example_trial import FindFaults, refuse_faults
 from ..client_sdk.task import Task
 from ..client_sdk.tasks.placement import find_torch_task
-from ..client_sdk.tasks.repeats import require_person
 from ..client_sdk.tasks.survey import find_equal_rows
 from ..client_sdk.trainer.call import NO_CONTROL
 from ..client_sdk.trainer.task_calls import JobSettings, ListDoubts
 from ..core.notice import Notice
-from ..core.parameters import use_parameters
 from ..plan import Plan
 from ..planning.defences import describe_non_private, refuse_without_dp_sgd
 from ..planning.ported_training import TrainingChanges, build_notices, describe_ported, list_changes
@@ -27,14 +25,10 @@ from .notices import log_warnings
 
 
 def require_private_tasks(plan: Plan, tasks: Mapping[str, Task]) -> None:
-    """Raise ConfigError if a task cannot use the plan's DP-SGD, or if its people repeat and it names no person."""
-    trains = plan.example_privacy is not None
-    evaluates = bool(plan.evaluation.every) and (trains or plan.evaluation.privacy is not None)
+    """Raise ConfigError if a task cannot use the plan's DP-SGD."""
     for task in tasks.values():
-        if trains and (kind := describe_non_private(task)):
+        if plan.example_privacy is not None and (kind := describe_non_private(task)):
             raise refuse_without_dp_sgd(kind)
-        with use_parameters(plan.training.parameters):
-            require_person(task, training=trains, held_out=evaluates)
 
 
 def require_sound_tasks(plan: Plan, tasks: Mapping[str, Task]) -> None:

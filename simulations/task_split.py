@@ -94,8 +94,7 @@ def split_task(
 
     def make(number: int, name: str, indices: Indices) -> TorchTask:
         own = _wrap_like(data, batches, views.get(name, IDENTITY).of(_select(examples, name, indices)), indices)
-        share, declines_person = slice(number, None, len(sites)), task.person is None  # see ``describe_repeats``
-        return _make_site_task(task, evaluator, share, train_data=lambda: own, declines_person=declines_person)
+        return _make_site_task(task, evaluator, slice(number, None, len(sites)), train_data=lambda: own)
 
     return {name: make(number, name, indices) for number, (name, indices) in enumerate(sites.items())}
 
@@ -219,9 +218,6 @@ class _SiteTask(TorchTask):
     share: slice  # this site's part of the test set
     shares_test_set = True
 
-    def describe_repeats(self, *, held_out: bool) -> str:
-        return self.evaluator.describe_repeats(held_out=held_out)  # the evidence is in the whole task's split
-
     def outline_evaluation(self) -> EvaluationOutline:
         if self.metrics is not self.evaluator.task.metrics or self.mean_metrics is not None:
             return TorchTask.outline_evaluation(self)
@@ -281,7 +277,6 @@ class _CachedEvaluator:
         self.task = task
         self._last: tuple[Model, Measurement, str] | None = None
         self._splits: dict[str, str] = {}
-        self._repeats: dict[str, str] = {}
 
     def __call__(self, model: Model) -> Measurement:
         settings = to_json([current_parameters(), evaluates_unpadded(), compares_with_constant()])
@@ -295,12 +290,6 @@ class _CachedEvaluator:
         if (parameters := to_json(current_parameters())) not in self._splits:
             self._splits[parameters] = self.task.fingerprint_split(check)
         return self._splits[parameters]
-
-    def describe_repeats(self, *, held_out: bool) -> str:
-        """Return the whole task's evidence that people repeat, found once for all sites."""
-        if (key := to_json([current_parameters(), held_out])) not in self._repeats:
-            self._repeats[key] = self.task.describe_repeats(held_out=held_out)
-        return self._repeats[key]
 
 
 def _is_same_model(one: Model, other: Model) -> bool:

@@ -88,7 +88,7 @@ def require_trainable(tasks: Iterable[Task], home: SiteHome, max_epsilon: float 
     from ...core.configuration import load
     from ...planning.defences import describe_non_private
     from ..policy import Policy
-    from ..tasks.repeats import require_person
+    from ..tasks.person import find_refusal
 
     policy = load(Policy, home.policy) if home.policy.exists() else Policy()
     if max_epsilon == math.inf or policy.secure.min_noise_multiplier:  # a budget can then rely on distributed DP
@@ -102,4 +102,5 @@ def require_trainable(tasks: Iterable[Task], home: SiteHome, max_epsilon: float 
                 hint="to take part without differential privacy, join with --max-epsilon none; for DP-SGD, use a "
                 "TorchTask with the built-in training loop. The invitation is still valid",
             )
-        require_person(task)
+        if refusal := find_refusal(task):
+            raise ConfigError(refusal, hint=f"this concerns {task.name!r}. The invitation is still valid")

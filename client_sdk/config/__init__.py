@@ -55,8 +55,8 @@ class RecordsEntry(Settings):
         entry: A function, written like a task's entry, that is called for each query. It returns columns by name, as
             lists or 1-d arrays of equal length.
         parameters: Keyword arguments for the function.
-        person: The column with each record's person ID, or false to protect single records. If it is unset and a
-            column of IDs repeats, noisy queries are refused.
+        person: The column with each record's person ID, or false if each record is a different person. A site with a
+            privacy budget refuses noisy queries while it is unset.
     """
 
     entry: Annotated[str, Field(pattern=r"^[^:]+:[A-Za-z_][A-Za-z0-9_.]*$")]

@@ -47,8 +47,9 @@ from ..rounds.readiness import require_gpu, require_storage, require_writable
 from ..rounds.transport.endpoint import SET_CLOCK, find_cause
 from ..rounds.transport.rpc import translate_rpc_errors
 from ..storage.home import PIN_ROSTER_KEY, Credentials, SiteHome
-from ..studies.surveys import read_site_rules
+from ..studies.surveys import needs_person, read_site_rules
 from ..task import Task
+from ..tasks.person import TABLE_REFUSAL
 from ..tasks.placement import find_torch_task
 from ..trainer.device_checks import check_device, check_listed_gpus, check_rehearsal
 from .doctor_algorithms import check_algorithms
@@ -331,11 +332,8 @@ def check_tables(home: SiteHome, policy: Policy) -> list[Finding]:
         try:
             table = extensions.table_readers.read_entry(entry, home.path)
             detail = f"{len(table):,} records; columns {', '.join(entry.columns)}"
-            _, repeats = extensions.table_readers.find_repeated_ids(entry, home.path)
-            if repeats:
-                detail = f"work with differential privacy is refused, because {repeats}"
-            hint = "add the table again with --person COLUMN, or with --person none" if repeats else ""
-            findings.append(Finding(f"table {name}", not (repeats and policy.has_budget("")), detail, hint))
+            is_refused = entry.person is None and needs_person(home, policy, "")
+            findings.append(Finding(f"table {name}", not is_refused, TABLE_REFUSAL if is_refused else detail))
         except FoedusError as error:
             findings.append(fail_check(f"table {name}", error))
     return findings

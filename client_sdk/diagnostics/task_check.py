@@ -32,8 +32,8 @@ from ..findings import Finding, fail_check
 from ..task import DpSgdParameters, Task, TrainingJob, job_seed
 from ..tasks.duration import estimate_seconds
 from ..tasks.layer_report import report_layers
+from ..tasks.person import find_refusal
 from ..tasks.placement import find_torch_task
-from ..tasks.repeats import require_person
 from ..tasks.survey import survey_task
 from ..trainer.call import NO_CONTROL
 from ..trainer.evaluation import evaluate_task
@@ -227,7 +227,6 @@ def _check_run(
 def _check_records(report: TaskReport, task: Task, plan: Plan) -> None:
     torch_task = find_torch_task(task)
     is_private = plan.example_privacy is not None or plan.evaluation.privacy is not None
-    require_person(task, training=False, held_out=bool(plan.evaluation.every) and is_private)
     if torch_task is not None:
         for name, data in (("training", torch_task.train_data()), ("held-out", torch_task.test_data())):
             if data is not None:
@@ -236,6 +235,8 @@ def _check_records(report: TaskReport, task: Task, plan: Plan) -> None:
     notes = survey_task(task, is_private=is_private).describe(task.name, get_run_labels())
     for fact in notes.facts:
         report.add("records", fact)
+    if is_private and (refusal := find_refusal(task)):
+        report.add("person", f"warning: {refusal}")
     for question in notes.questions:
         report.add("records", f"question: {question}")
 

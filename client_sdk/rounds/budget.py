@@ -46,7 +46,7 @@ from ..policy.ledger.ledger import Ledger
 from ..policy.ledger.new_budgets import require_unshared
 from ..policy.ledger.paid_records import Records, add_paid, read_records
 from ..policy.ledger.settings import DatasetSettings
-from ..policy.ledger.units import convert_uses, find_unit
+from ..policy.ledger.units import convert_uses, find_unit, has_unit
 from ..policy.site_ledger import open_ledger as open_ledger
 from ..storage.evaluations import EvaluationStore
 from ..storage.home import SiteHome
@@ -54,8 +54,10 @@ from ..studies.cost import EXACT_BUFFERS
 from ..studies.entries import DisclosureKind
 from ..studies.gate import APPROVAL, StudyGate
 from ..studies.size import state_run
+from ..studies.surveys import needs_person
 from ..task import TrainingJob
 from ..trainer.call import NO_CONTROL, Control, Interrupted
+from ..trainer.review_calls import CheckPerson
 from ..trainer.task_calls import FingerprintSample, JobSettings, PlanDpSgd, RequirePerExample
 from .fingerprints import FingerprintSplit
 from .health import RESTORE, HealthCheck, report_fault
@@ -115,7 +117,8 @@ class PrivacyBudgets:
         ``evaluation`` is set if the plan protects metrics.
 
         Raises:
-            ConfigError: the job requests DP-SGD, but the task, its data or the target ε do not support it.
+            ConfigError: the job requests DP-SGD, but the task, its data or the target ε do not support it. Or
+                the task does not say what identifies a person; see ``needs_person``.
         """
         policy = self.policy
         self.studies.admit_code(job.run, task.code_sha256)
@@ -135,6 +138,8 @@ class PrivacyBudgets:
             code_sha256=task.code_sha256,
             statistics=list_statistics(job.training.parameters),
         )
+        if has_unit(use) and (refusal := self.check_person(task, job.run, job.training, control)):
+            raise ConfigError(refusal)
         if not use.events and policy.limits_of(use.dataset).limited and not policy.secure.min_noise_multiplier:
             raise BudgetExhausted(
                 f"dataset {use.dataset} has a privacy budget, but secure aggregation may run without noise: "
@@ -146,6 +151,21 @@ class PrivacyBudgets:
             share.require(privacy.target_epsilon)  # a run that is cut off would spend its share on a useless model
         self.require(use)
         return use
+
+    def needs_person(self, task: str, run: str) -> bool:
+        """Return whether a run's task, or with "" its table, must say what identifies a person.
+
+        A run that has already been charged per example may finish, since a refusal would waste what it has spent.
+        """
+        policy = self.policy
+        if not needs_person(self.home, policy, task):
+            return False
+        uses = self.ledger.chain.entries().list_run_uses([run], policy.dataset_of(task))
+        return not any(use.federation == self.federation and use.unit == "example" and has_unit(use) for use in uses)
+
+    def check_person(self, task: SiteTask, run: str, training: LocalTraining, control: Control) -> str:
+        """Return the refusal of a run's private work if its task lacks a ``person`` that it needs, or else ""."""
+        return call_task(task, CheckPerson(training), control) if self.needs_person(get_name(task), run) else ""
 
     def _plan_round(self, task: SiteTask, job: TrainingJob, protection: Protection, control: Control) -> _Planned:
         """Plan a training. If the same code has trained for the run, its data may come back, so ask for a retry."""

@@ -86,6 +86,11 @@ class SiteHome:
         return self.path / "definitions.json"
 
     @property
+    def simulated(self) -> Path:
+        """An empty file that marks a site of a local federation, whose budget is only a trial."""
+        return self.path / "simulated"
+
+    @property
     def tables_replaced(self) -> Path:
         """The Unix time in milliseconds at which a registered table was last replaced or removed."""
         return self.path / "tables-replaced"

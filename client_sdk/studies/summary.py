@@ -19,11 +19,12 @@ from ..config import SiteConfig
 from ..policy import Policy
 from ..policy.tables.registered import TableEntry
 from ..storage.home import SiteHome
+from ..tasks.person import TABLE_REFUSAL, describe_person
 from .members import read_members
 from .outgoing import When
 from .overview import Study
 from .risks import list_risks, shorten_risks
-from .surveys import SurveyStore
+from .surveys import SurveyStore, needs_person
 
 MAX_NAMES = 12
 MAX_SHORT_NAMES = 5
@@ -272,14 +273,18 @@ def _describe_data(home: SiteHome, policy: Policy, study: Study) -> tuple[str, l
         table = _describe_table(home, policy, study)
         return table + few_columns, [table, columns]
     source = short = f"Our dataset “{study.dataset}”" if study.dataset else "The records in site.toml"
-    if task := load(SiteConfig, home.config).tasks.get(study.task):  # its parameters may hold a password
+    config, person = load(SiteConfig, home.config), survey.person if survey else ""
+    if task := config.tasks.get(study.task):  # its parameters may hold a password
         source += f", read by {Path(task.entry).name}"
+    elif study.kind == "query" and config.records is not None:
+        person = describe_person(config.records.person)
+    person = person and f" {person}"
     if survey is None or survey.num_records is None:
-        return f"{short}, not yet counted.{few_columns}", [f"{source}. foedus has not counted its records.", columns]
+        lines = [f"{source}. foedus has not counted its records.{person}", columns]
+        return f"{short}, not yet counted.{person}{few_columns}", lines
     records = "{:,} records for training and {:,} for evaluation".format(*survey.num_records)
-    lines = [f"{source}. Last count: {records}{_format_people(survey.num_people)}.", columns]
-    people = "" if survey.num_people is None else _format_people(survey.num_people)
-    short += f": {sum(survey.num_records):,} records{people}.{few_columns}"
+    lines = [f"{source}. Last count: {records}{_format_people(survey.num_people)}.{person}", columns]
+    short += f": {sum(survey.num_records):,} records{_format_people(survey.num_people)}.{person}{few_columns}"
     plan = study.basis.terms.plan
     if plan is not None and any(not name.startswith("foedus.") for name in plan.training.parameters):
         lines.append("The plan's parameters may select other records.")
@@ -292,25 +297,21 @@ def _describe_table(home: SiteHome, policy: Policy, study: Study) -> str:
         entry = policy.data.find(study.columns)
         status = (home.path / entry.path).stat()
         version = status.st_size, status.st_ctime_ns
-        num_records, num_people, repeats = _count_table(home.path, entry.model_dump_json(), version)
+        num_records, num_people = _count_table(home.path, entry.model_dump_json(), version)
     except (FoedusError, OSError) as error:
         return f"A registered table, which cannot be counted: {error}."
     text = f"The table {Path(entry.path).name}, which now has {num_records:,} records{_format_people(num_people)}."
-    if repeats:
-        text += (
-            f" Work with differential privacy is refused, because {repeats}. Add the table again with --person COLUMN, "
-            "or with --person none."
-        )
-    return text
+    if entry.person is None and needs_person(home, policy, ""):
+        return f"{text} New private studies are refused, because {TABLE_REFUSAL}."
+    return f"{text} {describe_person(entry.person)}"
 
 
 @lru_cache(maxsize=32)
-def _count_table(home: Path, entry_json: str, _version: tuple[int, ...]) -> tuple[int, int | None, str]:
+def _count_table(home: Path, entry_json: str, _version: tuple[int, ...]) -> tuple[int, int | None]:
     entry = TableEntry.model_validate_json(entry_json)
     table = extensions.table_readers.read_entry(entry, home)
-    _, repeats = extensions.table_readers.find_repeated_ids(entry, home)
-    return len(table), None if table.people is None else table.count_people(), repeats
+    return len(table), None if table.people is None else table.count_people()
 
 
 def _format_people(count: int | None) -> str:
-    return " (patients not counted)" if count is None else f", of {count:,} patients"
+    return "" if count is None else f", of {count:,} patients"

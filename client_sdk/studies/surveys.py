@@ -19,6 +19,7 @@ from ..policy import Policy
 from ..policy.current import open_policy
 from ..policy.schema import ANY_CODE
 from ..storage.home import SiteHome
+from ..tasks.person import TASK_REFUSAL, describe_person
 from ..tasks.survey import DataSurvey
 
 Scope = Literal["parameters", "evaluation", "training", "dp-sgd"]  # the part of a plan that a fault rules out
@@ -41,6 +42,11 @@ def list_scopes(plan: Plan | None, split: str) -> tuple[Scope, ...]:
 def needs_survey(policy: Policy, task: str) -> bool:
     """Return whether a site has a use for a task's survey: a budget to protect, or an approval page."""
     return policy.approve_studies or policy.limits_of(policy.dataset_of(task)).limited
+
+
+def needs_person(home: SiteHome, policy: Policy, task: str) -> bool:
+    """Return whether a task, or with "" a table, must say what identifies a person before a new private study."""
+    return policy.limits_of(policy.dataset_of(task)).limited and not home.simulated.exists()
 
 
 def read_site_rules(home: Path, task: str) -> DataRules:
@@ -100,6 +106,8 @@ class SurveyStore:
         arguments = shlex.join([task, "--home", str(self.home.path)])
         with use_data_rules(self.read_rules(policy, task)):
             notes = survey.describe(arguments, labels)
+        if survey.person == describe_person(None) and needs_person(self.home, policy, task):
+            notes += DataNotes(questions=(f"New private studies are refused, because {TASK_REFUSAL}.",))
         fix = f"The site refuses such a run. After a correction, run 'foedus site approve {arguments}'."
         return notes + DataNotes(questions=tuple(f"{one} {fix}" for one in self.read_faults(policy, task, code_sha256)))
 

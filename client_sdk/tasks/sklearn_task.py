@@ -25,14 +25,11 @@ from ...metrics.layout import REGRESSION
 from ...models.modelfile import Model
 from ...plan import LocalTraining
 from ..data.held_out.keys import SplitDigest
-from ..data.held_out.seed import seed_data
 from ..data.people.contents import shorten
 from ..data.people.disjoint import fingerprint_held_out
 from ..data.people.evaluation import order_by_person
 from ..data.people.identifiers import People, group_by_person
-from ..data.people.repeats import describe_repeated_keys
 from ..task import EvaluationOutline, LocalResult, ObservedPredictions, TrainingJob
-from ..task_source.callers import list_calling_files
 from ..training.class_numbering import DeclaredNames, TaskClasses
 from ..training.schedule import batches, must_stop, planned_steps
 from .array_task import ArrayTask
@@ -80,23 +77,16 @@ def sklearn_task(
         classes: For classifiers, all labels that can occur at any site. Must be the same at every site.
         person: The column of X with each row's person ID, by name or position; it is no feature, and does not count
             in ``num_features``. Or a function that takes X and returns the IDs. Private evaluation and the check that
-            the two sets are disjoint then work per person. False protects single rows, even if people repeat.
+            the two sets are disjoint then work per person. False declares that each row is a different person. A
+            site with a privacy budget needs one of these for noisy metrics.
 
     Raises:
         ConfigError: the estimator is not linear, lacks ``partial_fit``, averages its weights, or needs ``classes``.
     """
-    is_unsettled, files = person is None, list_calling_files()
+    stated = person
     person = None if person is False else person  # False equals the position 0
     linear = _LinearAdapter(name, estimator, num_features, None if classes is None else tuple(classes), person)
     linear.check()
-    watched = None if test_data is None else seed_data(test_data)
-
-    def describe_repeats(*, held_out: bool) -> str:
-        if not held_out or watched is None:  # only the metrics can be private
-            return ""
-        count = len(np.asarray(watched()[1]))
-        evidence = describe_repeated_keys(lambda: count, watched, None, files, held_out=True)
-        return evidence and f"in the held-out set, {evidence}"
 
     def held_out() -> Table:
         return linear.drop_ids(cast("Callable[[], Table]", test_data)())
@@ -128,11 +118,9 @@ def sklearn_task(
         fingerprint_split=None if test_data is None else lambda check: linear.fingerprint(data(), test_data(), check),
         pooled_metrics=linear.build_pooled_metrics(estimator),
     )
-    task.look_up_parameters = look_up_parameters
+    task.look_up_parameters, task.person = look_up_parameters, stated
     if test_data is not None:
         task.open_records = lambda *, held_out: linear.list_rows(test_data() if held_out else data())
-    if is_unsettled:
-        task.describe_repeats = describe_repeats
     if classes is not None and all(isinstance(label, str) and label for label in classes):
         task.labels = tuple(sorted(set(map(str, classes))))  # the order of the estimator's outputs
     return task
@@ -140,7 +128,7 @@ def sklearn_task(
 
 class _EstimatorTask(ArrayTask):
     labels: tuple[str, ...] = ()
-    describe_repeats: Callable[..., str]  # see ``find_repeats``
+    person: object  # see ``get_person``
     open_records: Callable[..., Any]  # see ``RecordsTask``
     look_up_parameters: Callable[[], None]  # see ``FindFaults``
     _can_run_examples_alone = True  # see ``find_own_code_obstacle``

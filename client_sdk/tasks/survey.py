@@ -14,15 +14,14 @@ from ..config.data_rules import DataNotes, EqualRows
 from ..data.held_out.records import resolve_subsets
 from ..data.held_out.seed import split_seed
 from ..data.people.copies import choose_row_rule, count_equal_rows, has_likely_copies
-from ..data.people.repeats import PERSON_FIX
 from ..task import Task, no_check, outline_evaluation
 from ..training.class_numbering import TaskClasses, choose_labels, read_classes
 from .class_notes import describe_numbering
 from .column_check import list_column_names
 from .layer_report import survey_layers
 from .layer_sizes import LayerSizes
+from .person import describe_person, get_person
 from .placement import find_torch_task
-from .repeats import find_repeats
 
 if TYPE_CHECKING:
     from ..training.trainer import Examples
@@ -42,7 +41,7 @@ class DataSurvey:
         num_people: The people to whom they belong; None unless the task names them.
         layers: The sizes of a large network.
         columns: The names that the model's ``Standardize`` layers declare.
-        repeats: The evidence that people have several training examples, although the task names no person.
+        person: The result of ``describe_person``.
     """
 
     num_equal: int = 0
@@ -54,7 +53,7 @@ class DataSurvey:
     num_people: int | None = None
     layers: LayerSizes | None = None
     columns: tuple[str, ...] = ()
-    repeats: str = ""
+    person: str = ""
 
     def describe(self, task: str, labels: Names) -> DataNotes:
         """Return all notes for a run with these class names. ``task`` holds the arguments of ``site approve``."""
@@ -86,15 +85,12 @@ def survey_task(task: Task, check: Callable[[], None] = no_check, *, is_private:
     """Read a task's data, and raise whatever its data functions raise. Most notes matter only if ``is_private``."""
     classes = _probe_classes(task)
     torch_task = find_torch_task(task)
-    repeats = [find_repeats(task, held_out=held_out) for held_out in (False, True) if is_private]
-    unnamed = _describe_repeats(repeats)
-    if torch_task is None:
-        return DataSurvey(classes=classes, notes=unnamed)
-    if not is_private:
-        return DataSurvey(classes=classes)
+    person = describe_person(get_person(task))
+    if torch_task is None or not is_private:
+        return DataSurvey(classes=classes, person=person)
     opened = _open_sets(torch_task)
     num_equal, are_copies = _count_equal_rows(torch_task, opened, check)
-    notes = unnamed
+    notes = DataNotes()
     if hasattr(task, "ranks"):  # a cluster's model may not run in one process, so only its review asks
         from ..dpsgd.checks.weighting import describe_declaration
 
@@ -122,14 +118,8 @@ def survey_task(task: Task, check: Callable[[], None] = no_check, *, is_private:
         *_count_records(torch_task, opened, check),
         layers=survey_layers(task),
         columns=_survey_columns(task),
-        repeats=repeats[0],
+        person=person,
     )
-
-
-def _describe_repeats(repeats: list[str]) -> DataNotes:
-    if evidence := next(filter(None, repeats), ""):
-        return DataNotes(questions=(f"Private work is refused because {evidence}. To allow it, {PERSON_FIX}.",))
-    return DataNotes()
 
 
 def _survey_columns(task: Task) -> tuple[str, ...]:

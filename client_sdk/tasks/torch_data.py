@@ -23,8 +23,7 @@ from ..data.people.contents import hash_examples, reading_alike
 from ..data.people.copies import choose_row_rule
 from ..data.people.disjoint import fingerprint_held_out, fingerprint_records
 from ..data.people.identifiers import People
-from ..data.people.repeats import describe_repeated_keys, describe_stored_ids
-from ..task import TrainingJob, no_check
+from ..task import TrainingJob
 from ..training.class_numbering import DeclaredNames, TaskClasses
 from ..training.class_numbers import RenumberingCollate
 from ..training.datasets import (
@@ -157,18 +156,6 @@ class TaskData:
         if self.task.person is None:
             return self.task._cached.find_copies(examples, check, choose_row_rule(self.task.equal_rows))
         return self.task.find_people(examples, check)
-
-    def describe_repeats(self, examples: Examples, *, held_out: bool, check: Callable[[], None] = no_check) -> str:
-        """Return the evidence that people repeat among the examples that a data function has just returned, or ""."""
-        if self.task.person is not None or self.task.declines_person:
-            return ""
-        find_copies = partial(self.task.find_units, examples, check)
-        functions = (self.task.train_data, self.task.test_data)
-        function, other = reversed(functions) if held_out else functions
-        evidence = describe_stored_ids(examples, find_copies) or describe_repeated_keys(
-            lambda: len(find_copies() or examples), function, other, self.task.source_files, held_out=held_out
-        )
-        return evidence and f"in the {'held-out' if held_out else 'training'} set, {evidence}"
 
     def fingerprint_split(self, check: Callable[[], None]) -> str:
         with isolated_randomness(SPLIT_SEED, torch.device("cpu")):

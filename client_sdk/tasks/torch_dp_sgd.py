@@ -20,7 +20,6 @@ from ...planning.defences import refuse_without_dp_sgd
 from ...privacy.secagg.parameters.shared_noise import ClippedSum
 from ..config.data_rules import DataNotes, get_data_rules
 from ..data.people.identifiers import People
-from ..data.people.repeats import refuse_repeats
 from ..dpsgd.batching.physical_batch import BatchSearch
 from ..dpsgd.build import build_dp_sgd
 from ..dpsgd.calibration import require_charged
@@ -45,7 +44,6 @@ from ..training.trainer import (
     Batches,
 )
 from .recipe import apply_settings
-from .torch_data import TaskData
 from .torch_rehearsal import take_step
 from .typical import keep_typical
 
@@ -65,8 +63,6 @@ class TaskDpSgd:
         if self.task.train_function is not None:
             raise refuse_without_dp_sgd(f"task {self.task.name!r}, which has a custom train_function,")
         data = self.task.training_batches(apply_settings(self.task.recipe, job), torch.device("cpu"), private=True)
-        if evidence := TaskData(self.task).describe_repeats(data.examples, held_out=False, check=data.check):
-            raise refuse_repeats(self.task.name, evidence)
         if len(data.examples):
             self.require_rehearsal(job, data)
         people = self.task.find_units(data.examples, data.check)

@@ -31,7 +31,7 @@ from ..config.data_rules import DataNotes, EqualRows
 from ..config.devices.choice import UNSET, parse_device
 from ..config.mean_metrics import MetricFindings
 from ..data.cache import read_data_once
-from ..data.held_out.seed import SPLIT_SEED, seed_data, split_seed
+from ..data.held_out.seed import SPLIT_SEED, seed_data
 from ..data.people.columns import Person, find_people
 from ..data.people.identifiers import People
 from ..dpsgd.calibration import repeat_measurement
@@ -41,7 +41,6 @@ from ..dpsgd.loss.losses import Losses
 from ..dpsgd.loss.weight_rules import WeightRules
 from ..dpsgd.rehearsal import Rehearsals
 from ..task import DpSgdParameters, EvaluationOutline, LocalResult, Measurement, TrainingJob, no_check
-from ..task_source.callers import list_calling_files
 from ..training.base_state import read_base_state, require_base_state
 from ..training.batch_types import map_batch
 from ..training.class_numbering import DeclaredNames, TaskClasses, choose_labels
@@ -145,8 +144,8 @@ class TorchTask:
         person: The ID of each example's person, which makes the person the unit of differential privacy. A name is an
             attribute of the dataset with one ID per example, or else a key or attribute of each example. An integer
             is a position in each example. Such a key or position is removed before ``collate``. A function takes an
-            example and returns its ID. False protects single examples. If it is unset and people visibly repeat,
-            private work is refused; see docs/guides/records.md.
+            example and returns its ID. False declares that each example is a different person. A site with a privacy
+            budget refuses a task that leaves this unset; see docs/guides/records.md.
         encoder_cache_bytes: Host memory for what the frozen layers compute for each record, and for the model between
             the rounds of DP-SGD. 0 keeps neither, also on a GPU. See docs/guides/fine-tuning.md.
         recipe: The settings and the schedule of ported code, which ``from_trainer`` and ``from_lightning`` fill in.
@@ -165,7 +164,6 @@ class TorchTask:
             weights. By default it does so if they weight all or most of the loss.
         head: The path of the output layer, such as "classifier", for the automatic DP-SGD settings. It must be an
             ``nn.Linear`` or a 1x1 convolution. By default, foedus observes which layer ends the model.
-        source_files: The files whose calls of ``split_records`` belong to the task. Those that create it are added.
         declines_person: Set by ``person=False``, after which ``person`` is None.
     """
 
@@ -200,7 +198,6 @@ class TorchTask:
     public_class_weights: bool = False
     clip_by_class: bool | None = None
     head: str | None = None
-    source_files: tuple[str, ...] = field(default=(), repr=False, compare=False)
     declines_person: bool = field(default=False, repr=False)
 
     def __post_init__(self) -> None:
@@ -234,7 +231,6 @@ class TorchTask:
         for problem, applies in problems.items():
             if applies:
                 raise ConfigError(f"task {self.name!r} has {problem}")
-        object.__setattr__(self, "source_files", tuple(dict.fromkeys([*self.source_files, *list_calling_files()])))
         if self.labels is not None:
             object.__setattr__(self, "labels", validate_labels(self.labels, self.name))
         object.__setattr__(self, "train_data", seed_data(self.train_data, per_run=self.cache_data))
@@ -267,15 +263,6 @@ class TorchTask:
         A unit is a person, or else a record with its copies.
         """
         return TaskData(self).find_units(examples, check)
-
-    def describe_repeats(self, *, held_out: bool) -> str:
-        """Return the evidence that people have several examples in a set, unless ``person`` is named or declined."""
-        if self.person is not None or self.declines_person:
-            return ""
-        self.layout()  # first, because the model function may draw a split and cache it
-        with split_seed():  # a sampler draws
-            examples = self.open_records(held_out=held_out)
-        return "" if examples is None else TaskData(self).describe_repeats(examples, held_out=held_out)
 
     def draw_training_set(self, job: TrainingJob) -> Data:
         """Call ``train_data`` for a job. Its draws follow the job's seed unless they may affect the held-out set."""
@@ -364,7 +351,7 @@ class TorchTask:
 
         Raises:
             ConfigError: the task has a custom training loop, a stream, a sampler or no examples, or the target ε is
-                unreachable, or people repeat and ``person`` is unset.
+                unreachable.
             CannotLearn: a step on synthetic values, taken once per run, shows that DP-SGD would train on noise alone.
         """
         return TaskDpSgd(self).calibrate(job)

@@ -13,7 +13,7 @@ from ..tasks.duration import estimate_seconds
 from ..tasks.interchange.description import describe_task
 from ..tasks.interchange.modules import find_torch_task
 from ..tasks.layer_report import report_layers, report_size
-from ..tasks.repeats import require_person
+from ..tasks.person import find_refusal
 from ..tasks.survey import DataSurvey, survey_task
 from ..training.algorithm.structure import read_structure
 from ..training.class_numbering import TaskClasses, read_classes
@@ -31,14 +31,14 @@ class ChecksSplit(Call[bool]):
 
 
 @dataclass(frozen=True, slots=True)
-class RequireHeldOutPerson(Call[None]):
-    """Raise ``ConfigError`` if the held-out set has repeated people, and the task names no ``person``."""
+class CheckPerson(Call[str]):
+    """Return the result of ``find_refusal``."""
 
     training: LocalTraining
 
-    def perform(self, task: Task, _control: Control) -> None:
-        with use_parameters(self.training.parameters):
-            require_person(task, training=False)
+    def perform(self, task: Task, _control: Control) -> str:
+        with use_parameters(self.training.parameters):  # they may select the table
+            return find_refusal(task)
 
 
 @dataclass(frozen=True, slots=True)

@@ -29,7 +29,6 @@ from ..storage.local_buffers import restore_local_buffers, save_local_buffers
 from ..storage.state_store import StoredState
 from ..task import JobOrigin, LocalResult, Task, TrainingJob, get_layout, get_privacy_unit, outline_evaluation
 from ..tasks.placement import find_torch_task
-from ..tasks.repeats import require_person
 from ..training.algorithm.broadcast import read_broadcast
 from ..training.algorithm.runner import dp_sgd_parameters, train_model
 from ..training.algorithm.shared_noise import compute_clipped_sum
@@ -319,7 +318,6 @@ class RequirePerExample(Call[Coverage]):
     def perform(self, task: Task, _control: Control) -> Coverage:
         with use_parameters(self.training.parameters):  # they may select the data
             require_per_example(task)
-            require_person(task, training=False)
             return get_privacy_unit(task)
 
 

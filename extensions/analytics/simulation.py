@@ -9,7 +9,6 @@ import math
 import os
 import time
 from collections.abc import Iterator, Mapping
-from pathlib import Path
 from typing import Literal
 
 import numpy as np
@@ -72,7 +71,7 @@ def simulate_analysis(
         sites = {name: file for name, file in sites.items() if name in checked.sites}
     records = {name: _read_records(checked, file) for name, file in sites.items()}
     results = simulate_records(checked, records)
-    warnings = [f"{name}: {one}" for name in sites for one in _list_warnings(checked, sites[name], records[name])]
+    warnings = [f"{name}: {one}" for name in sites for one in _list_warnings(checked, records[name])]
     return results.model_copy(
         update={
             "warnings": (*results.warnings, *warnings),
@@ -123,13 +122,11 @@ def describe_session(step: Query, num_sites: int, *, is_first: bool) -> SessionD
 
 def _read_records(query: Query, file: SiteFile) -> Records:
     with explain_imports():
-        from ..table_readers.repeats import require_table_person
         from .site.analysis_records import prepare_records
 
     try:
         table = file.read(query.columns)
         if query.noise:
-            require_table_person(file.make_entry(query.columns), Path())
             # The files are at hand, so a misfit is reported exactly.
             prepare_records(table, query.model_copy(update={"noise": None}))
         return prepare_records(table, query)
@@ -137,12 +134,8 @@ def _read_records(query: Query, file: SiteFile) -> Records:
         raise ConfigError(f"{file.path}: {error}", hint=error.hint) from None
 
 
-def _list_warnings(query: Query, file: SiteFile, records: Records) -> Iterator[str]:
+def _list_warnings(query: Query, records: Records) -> Iterator[str]:
     """Yield the problems that a real site would notice in its file."""
-    from ..table_readers.repeats import find_repeated_ids
-
-    if repeated := find_repeated_ids(file.make_entry(query.columns), Path())[1]:
-        yield f"{repeated}; if it identifies people, set it as the site's person column"
     least = QuerySettings().min_records
     for index, analysis in enumerate(query.analyses):
         exposure = Exposure(num_records=records.num_people)

@@ -107,8 +107,6 @@ def simulate_rows(plan: TabularPlan, sites: Mapping[str, Rows]) -> History:
 
 def _prepare(plan: TabularPlan, site: str, rows: Rows) -> Table:
     try:
-        if plan.privacy is not None:
-            rows.require_person()
         return rows.prepare(plan.used_dictionary or {}, plan.tabular.target, True)
     except ConfigError as error:
         raise ConfigError(f"{site}: {error}", hint=error.hint) from None

@@ -12,7 +12,6 @@ if TYPE_CHECKING:
     from .commands import data
     from .reader import list_columns
     from .registration import describe_file, read_entry, read_simulated
-    from .repeats import find_repeated_ids, require_records_person, require_table_person
     from .table import Table
 else:
     __getattr__ = export_lazily(__name__)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 import re
-import shlex
 from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
@@ -43,7 +42,7 @@ def data() -> None:
 @click.option(
     "--person",
     callback=parse_person,
-    help="The column with the person ID, or 'none' to protect single rows. Required if a column of IDs repeats.",
+    help="The column with the person ID, or 'none' if each row is a different person. Required with a budget.",
 )
 @click.option("--name", help="The table's name at this site. Defaults to the file's name.")
 @click.option("--replaces", multiple=True, metavar="NAME", help="A registered table that this one replaces.")
@@ -82,18 +81,18 @@ def add(
     again for each request. Adding a file again replaces its columns and options, but never renews the privacy budget.
     """
     from ...client_sdk.policy.consent import Consent, register_table
+    from ...client_sdk.tasks.person import TABLE_REFUSAL
     from .registration import describe_file
-    from .repeats import require_table_person
 
     site_home, before = _open_home(home)
     columns = [one.strip() for one in (*",".join(listed).split(","), *single) if one.strip()]
     entry, table = describe_file(file, columns, person, options)
     budget = limits["max_epsilon"] or before.limits_of(before.dataset_of("")).max_epsilon or math.inf
-    if budget < math.inf:  # the site would do only private work
-        require_table_person(entry, home)
+    if budget < math.inf and person is None:
+        raise ConfigError(TABLE_REFUSAL)
     name = name or _make_name(file.stem if options.sheet is None else f"{file.stem}-{options.sheet}")
     policy, replaced = register_table(site_home, name, entry, Consent(**limits), replaces)
-    report, lines = _describe(name, entry, table, policy, home)
+    report, lines = _describe(name, entry, table, policy)
     if any((before.data.tables[old].layout or {}) != entry.layout for old in replaced):
         print_warning("the table's layout has changed, and the server may learn it; review it in policy.toml")
     if replaced:
@@ -190,7 +189,7 @@ def show(name: str | None, home: Path, as_json: bool) -> None:
         raise ConfigError("name a table", hint=f"registered: {', '.join(policy.data.tables) or 'none'}")
     name = name or next(iter(policy.data.tables))
     entry = get_entry(policy, name)
-    report, lines = _describe(name, entry, read_entry(entry, home), policy, home)
+    report, lines = _describe(name, entry, read_entry(entry, home), policy)
     emit(report, "\n".join(lines), as_json=as_json)
 
 
@@ -274,27 +273,20 @@ def _make_name(text: str) -> str:
     return re.sub(r"[^a-z0-9._]+", "-", text.lower()).strip("-._")[:63] or "table"
 
 
-def _describe(
-    name: str, entry: TableEntry, table: Table, policy: Policy, home: Path
-) -> tuple[dict[str, Any], list[str]]:
+def _describe(name: str, entry: TableEntry, table: Table, policy: Policy) -> tuple[dict[str, Any], list[str]]:
     from ...client_sdk.policy.consent import describe_consent
     from ...client_sdk.policy.profiles import describe_profile, find_profile
     from ...core.extensions import TABULAR_TASK
-    from .repeats import find_repeated_ids
     from .summary import describe_layout, list_warnings, summarise_column
 
     columns, allows = [summarise_column(table, one) for one in entry.columns], describe_consent(policy, entry)
     num_people = table.count_people()
     declared = [column for column, layout in (entry.layout or {}).items() if layout.declared_text]
     notes = [*table.notes, *list_warnings(table, declared), *describe_layout(entry)]
-    column, repeated = find_repeated_ids(entry, home)
-    if repeated:
-        fix = f"add the table again with --person {shlex.quote(column)}, or with --person none to protect single rows"
-        notes.append(f"{repeated}, so private work is refused; {fix}")
-    elif entry.person is False:
+    if entry.person is False:
         notes.append("with --person none, ε protects single rows, even if people have several")
     elif entry.person is None:
-        notes.append("each row counts as one person; if people have several rows, add --person COLUMN")
+        notes.append("each row counts as one person; a privacy budget needs --person COLUMN or --person none")
     elif num_people < len(table):
         use = "training takes the features from the first row of each, unless a data dictionary combines their rows"
         notes.append(f"{num_people:,} people in column {entry.person}; {use}")

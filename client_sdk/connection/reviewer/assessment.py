@@ -8,6 +8,7 @@ from __future__ import annotations
 import hashlib
 import logging
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import datetime
 from functools import partial
@@ -18,7 +19,7 @@ from ....core.class_names import parse_names
 from ....core.configuration import validate_json
 from ....core.logs import log_event
 from ....core.review_rules import TASK_CRASHED
-from ....errors import BudgetExhausted, ConfigError, NotFound, Objection, TaskFailed
+from ....errors import BudgetExhausted, ConfigError, FoedusError, NotFound, Objection, TaskFailed
 from ....models.base_state import BaseState
 from ....plan import Plan
 from ....planning.outline import count_sites_needed
@@ -27,7 +28,6 @@ from ....privacy.accounting.accountant import epsilon
 from ....protos.messages import LayerReport, ReviewRequest, StudyProposal, StudyReview
 from ....protos.objections import AWAITS_APPROVAL, hash_review
 from ....stored_plans import read_stored_plan
-from ...data.people.repeats import refuse_repeats
 from ...policy import Policy, check_code, check_hours
 from ...policy.code_approval import load_policy
 from ...policy.history import read_model_uses
@@ -40,7 +40,7 @@ from ...policy.review import review_plan
 from ...rounds.budget import PrivacyBudgets
 from ...rounds.code_report import describe_code
 from ...rounds.columns import prepare_review
-from ...rounds.isolation.site_tasks import SiteTask, call_task, read_ported, refresh_task
+from ...rounds.isolation.site_tasks import SiteTask, read_ported, refresh_task
 from ...storage.columns import ColumnStore
 from ...storage.outbox import Outbox
 from ...storage.run_labels import LabelStore
@@ -55,7 +55,6 @@ from ...studies.size import PublicTerms, round_use
 from ...studies.surveys import SurveyStore, needs_survey
 from ...trainer.call import Control, Interrupted
 from ...trainer.failures import redact_error
-from ...trainer.review_calls import RequireHeldOutPerson
 from .base_state import review_base
 from .class_names import review_classes
 from .data_survey import survey_now
@@ -108,7 +107,7 @@ class Assessor:
         request = self._build_request(task, plan, message.id, message.num_sites, message.model_sha256)
         objections = _list_policy_objections(policy, request) + [_APPROVAL] * policy.approve_studies
         objections += review_initial_model(self.budgets.home, message.model_sha256, message.id)
-        objections += self._check_repeats(task, plan) + self._check_faults(task, policy, request)
+        objections += self._check_person(task, policy, request, control) + self._check_faults(task, policy, request)
         if message.queries_json:
             objections += extensions.analytics.review_statistics(self.budgets, policy, message)
         traits = self._read_traits(task, policy, plan, control)
@@ -130,7 +129,7 @@ class Assessor:
         request = replace(request, calibrated_rounds=message.calibrated_rounds)
         objections = _list_policy_objections(policy, request) + self._check_consent(policy, run)
         objections += review_initial_model(self.budgets.home, message.model_sha256, run)
-        objections += self._check_repeats(task, plan) + self._check_faults(task, policy, request)
+        objections += self._check_person(task, policy, request, control) + self._check_faults(task, policy, request)
         traits = self._read_traits(task, policy, plan, control)
         if traits.unit is not None:
             save_unit(self.budgets.home, run, traits.unit, task.code_sha256)
@@ -313,8 +312,6 @@ class Assessor:
             work = replace(work, use=use)
         else:
             self.budgets.check_records(work.use, task, control, plan.training, pays=False)
-        if plan.evaluation.every and self.budgets.policy.evaluate and _has_private_metrics(plan, budget.limits):
-            call_task(task, RequireHeldOutPerson(plan.training), control)
         if plan.example_privacy is not None:
             return plan_training(task, work, self.site, control)
         if budget.is_limited and plan.trains:
@@ -350,8 +347,8 @@ class Assessor:
         affects_review = limits.limited or limits.unit == "person" or _has_private_metrics(plan, limits)
         if not affects_review and plan.example_privacy is None:
             return TaskTraits()
-        if check_code(policy, plan.task, task.code_sha256) or check_hours(policy, datetime.now().time()):
-            return TaskTraits()  # the code must not run
+        if not _may_run(task, policy, plan):
+            return TaskTraits()
         try:
             traits = read_traits(task, plan, control)
         except Interrupted:
@@ -404,13 +401,17 @@ class Assessor:
             survey_now(self.budgets.home, policy, task, control, plan.training)
         return replace(task, rules=store.read_rules(policy, plan.task))
 
-    def _check_repeats(self, task: SiteTask, plan: Plan) -> list[Objection]:
-        """Object to DP-SGD if the survey has found repeated people. A plan's parameters may select other records."""
-        survey = SurveyStore(self.budgets.home).read(plan.task, task.code_sha256)
-        if survey is None or not survey.repeats or plan.example_privacy is None or plan.training.parameters:
+    def _check_person(self, task: SiteTask, policy: Policy, request: RunRequest, control: Control) -> list[Objection]:
+        """Object to DP-SGD and to noisy metrics if the task does not say what identifies a person."""
+        plan = request.plan
+        limits = policy.limits_of(policy.dataset_of(plan.task))
+        evaluates = plan.evaluation.every and policy.evaluate and _has_private_metrics(plan, limits)
+        if (plan.example_privacy is None and not evaluates) or not _may_run(task, policy, plan):
             return []
-        fix = f"after a change to the code or the data, the site runs 'foedus site approve {plan.task}'"
-        return [Objection("task/person", str(refuse_repeats(plan.task)), fix=fix, code=ConfigError.__name__)]
+        with suppress(FoedusError):  # the first job reports it before any charge
+            if refusal := self.budgets.check_person(task, request.run, plan.training, control):
+                return [Objection("task/person", refusal, code=ConfigError.__name__)]
+        return []
 
     def _check_faults(self, task: SiteTask, policy: Policy, request: RunRequest) -> list[Objection]:
         """Object for what the approval of the code has found. Where studies need one, their approval fails instead.
@@ -468,10 +469,14 @@ class Assessor:
         return read_budget(entries, reservations, use, policy.limits_of(use.dataset), share, without)
 
 
+def _may_run(task: SiteTask, policy: Policy, plan: Plan) -> bool:
+    return not (check_code(policy, plan.task, task.code_sha256) or check_hours(policy, datetime.now().time()))
+
+
 def _read_changes(task: SiteTask, policy: Policy, plan: Plan, control: Control) -> TrainingChanges:
     """Return how the plan's training differs from the code that the task was ported from."""
-    if check_code(policy, plan.task, task.code_sha256) or check_hours(policy, datetime.now().time()):
-        return TrainingChanges()  # the code must not run
+    if not _may_run(task, policy, plan):
+        return TrainingChanges()
     try:
         return list_changes(plan, read_ported(task, control))
     except Interrupted:

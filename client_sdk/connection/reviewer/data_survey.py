@@ -54,7 +54,9 @@ def survey_again(home: SiteHome, name: str, trial: Call[dict[Scope, str]]) -> Da
         if not _survey(home, policy, task, NO_CONTROL, None):
             return DataNotes(facts=("The data could not be read; 'foedus site doctor' says why.",))
         _try_examples(home, policy, task, trial)
-    return SurveyStore(home).describe(policy, name, task.code_sha256)
+    store = SurveyStore(home)
+    survey = store.read(name, task.code_sha256)
+    return store.describe(policy, name, task.code_sha256) + DataNotes(facts=(survey.person,) if survey else ())
 
 
 def try_again(home: SiteHome, name: str, trial: Call[dict[Scope, str]]) -> dict[Scope, str]:

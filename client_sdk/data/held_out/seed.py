@@ -15,7 +15,6 @@ import numpy as np
 from ...task_source.import_watch import watch_imports
 from ...training.generators import GENERATOR_LOCK
 from ..cache import DataScope, call_once, discard_result, get_data_scope, read_data_once
-from .keyed_splits import KeyedSplit, repeat_splits, watch_splits
 
 T = TypeVar("T")
 
@@ -56,13 +55,11 @@ class SeededData(Generic[T]):
 
     Attributes:
         per_run: Keep the result for all rounds of a run.
-        splits: The function's latest splits by a key.
         varies: The last run that has tested whether the function's draws may follow the round's seed, and the answer.
     """
 
     function: Callable[[], T]
     per_run: bool = False
-    splits: list[KeyedSplit] = field(default_factory=list, repr=False)
     varies: tuple[str, bool] = field(default=("", False), repr=False)
 
     def __call__(self) -> T:
@@ -76,11 +73,10 @@ class SeededData(Generic[T]):
                 discard_result(self)
         if _is_stream(result[0]):
             discard_result(self)
-        repeat_splits(self.splits)  # another data function may be calling this one
         return result
 
     def _run(self, seed: int) -> tuple[T, bool]:
-        with _seeded(seed), watch_splits(self.splits):
+        with _seeded(seed):
             before = _read_states()
             data = self.function()
             return data, _read_states() != before

@@ -18,7 +18,6 @@ import numpy.typing as npt
 
 from ....errors import ConfigError
 from ...task import no_check
-from ..held_out.keyed_splits import KeyedSplit, record_split
 from ..held_out.keys import Keys, mix_keys
 from ..held_out.records import can_hash, has_class
 from .contents import hash_examples, list_raw_records, list_sources, number_repeats, number_rows, shorten
@@ -55,7 +54,7 @@ def split_records(
         key: The ID of each record's person, in any form of ``TorchTask.person`` or as a sequence with one ID per
             record. Records with equal IDs end in the same part. By default the key is the record's content, or its
             file name in a dataset of torchvision or MONAI, so a corrected record may change parts. A dataset class of
-            your own needs a key. If keys repeat, differential privacy needs the task's ``person``.
+            your own needs a key. If keys repeat, also set the task's ``person``.
         salt: Any name for this split. Splits with different salts are independent, so pass one to split a part again.
             Without a salt or a key, numbers are hashed as float32, which cannot tell long IDs apart.
 
@@ -89,14 +88,7 @@ def split_records(
     for number, part in enumerate(parts):
         if 0 < len(part) < len(data):
             _recent_parts.append(_identify(part, draws_N[part_N == number]))
-    if key is not None:
-        _record_keys(keys_N, [part_N == part for part in range(len(fractions))])
     return parts
-
-
-def _record_keys(keys_N: Keys, masks: Sequence[npt.NDArray[np.bool_]]) -> None:
-    own_N = np.where(keys_N == 0, np.arange(len(keys_N), dtype=np.uint64), keys_N)  # unreadable records share no key
-    record_split(KeyedSplit(tuple(int(mask.sum()) for mask in masks), tuple(np.unique(own_N[mask]) for mask in masks)))
 
 
 def _identify(data: Any, draws_N: npt.NDArray[np.float64]) -> tuple[int, int]:

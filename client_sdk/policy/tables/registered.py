@@ -27,8 +27,8 @@ class TableEntry(Settings):
     Attributes:
         path: The file, which is read again for each request. A relative path starts at the site's home.
         columns: The columns that queries and the tabular task may use. No other column is given to them.
-        person: The column with each record's person ID, or false to protect single records. If it is unset and a
-            column of IDs repeats, the site refuses private work.
+        person: The column with each record's person ID, or false if each record is a different person. A site with a
+            privacy budget refuses private work while it is unset.
         options: How to read the file.
         sha256: The digest of the file to which the row numbers in ``options.skip_rows`` refer.
         layout: The conventions of each column, from which the site refuses a noisy study that would misread them.

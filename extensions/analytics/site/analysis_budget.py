@@ -10,6 +10,8 @@ from ....client_sdk.policy.ledger.balance import NEXT_SPLIT
 from ....client_sdk.policy.tables.registered import TableEntry
 from ....client_sdk.rounds.budget import PrivacyBudgets
 from ....client_sdk.studies.description import list_query_events
+from ....client_sdk.tasks.person import RECORDS_REFUSAL, TABLE_REFUSAL
+from ....errors import ConfigError
 from ....privacy.events import NoiselessRelease
 from ....privacy.guarantee import Coverage
 from ..query import Query
@@ -23,15 +25,23 @@ def get_unit(source: Source) -> Coverage:
     return "both" if source.person else "example"
 
 
+def _require_person(budgets: PrivacyBudgets, source: Source, run: str) -> None:
+    if source.person is None and budgets.needs_person("", run):
+        raise ConfigError(TABLE_REFUSAL if isinstance(source, TableEntry) else RECORDS_REFUSAL)
+
+
 def require_query_budget(budgets: PrivacyBudgets, query: Query, source: Source, run: str) -> None:
     """Check what is known of a query's cost before a record is read: that it has noise, and that its reserve fits.
 
     Raises:
         BudgetExhausted: the budget does not allow it.
+        ConfigError: the source does not say what identifies a person.
     """
     use = budgets.plan_answer(run, (NoiselessRelease(),), get_unit(source))
     if query.noise is None:
         budgets.require(use)
+    else:
+        _require_person(budgets, source, run)
     if query.reserve is not None:  # it must fit whichever set a record was in before
         events = (build_reserve_event(query.reserve),)
         budgets.require(replace(use, purpose="training", events=events, split=NEXT_SPLIT))
@@ -42,9 +52,12 @@ def require_analysis_budget(budgets: PrivacyBudgets, policy: Policy, query: Quer
 
     Raises:
         BudgetExhausted: they do not fit.
+        ConfigError: the table does not say what identifies a person.
     """
     if query.noise is not None:
-        use = budgets.plan_answer(run, list_query_events(query), get_unit(policy.data.find(query.columns)))
+        source = policy.data.find(query.columns)
+        _require_person(budgets, source, run)
+        use = budgets.plan_answer(run, list_query_events(query), get_unit(source))
         budgets.require(replace(use, round=1))
 
 

@@ -7,7 +7,6 @@ from datetime import time
 
 from ....client_sdk.policy import Policy
 from ....client_sdk.policy.checks import object_to_missing_roster_key
-from ....client_sdk.policy.tables.registered import TableEntry
 from ....client_sdk.rounds.budget import PrivacyBudgets
 from ....core.configuration import validate_json
 from ....errors import BudgetExhausted, ConfigError, Objection, PolicyRefused
@@ -17,7 +16,6 @@ from ....privacy.secagg.parameters.descriptor import SessionDescriptor
 from ....privacy.secagg.planning.session import choose_masking_parameters
 from ....protos.messages import ReviewRequest
 from ....protos.objections import STATISTICS_REFUSED
-from ...table_readers.repeats import require_table_person
 from ..query import Query
 from ..sessions import build_query_event, resolve_query_colluders, session_fields
 from .analysis_budget import get_unit, require_query_budget
@@ -43,8 +41,6 @@ def _check_queries(budgets: PrivacyBudgets, policy: Policy, request: ReviewReque
         query = validate_json(Query, text, "the query")
         size = min(query.min_sites, request.num_sites)
         source = choose_source(policy, None, query, size, time())
-        if query.noise is not None and isinstance(source, TableEntry):
-            require_table_person(source, budgets.home.path)
         require_query_budget(budgets, query, source, request.id)
         session = _outline_session(query, size)
         limits = policy.for_queries(query.columns, size, noisy=query.noise is not None)

@@ -26,7 +26,6 @@ from ....errors import ConfigError, TaskFailed
 from ....privacy.queries.policy import require_people
 from ...table_readers.dictionary.requests import apply_dictionary
 from ...table_readers.registration import read_entry
-from ...table_readers.repeats import require_records_person, require_table_person
 from ..answer import Integers
 from ..counters import Columns, count_people, encode
 from ..flow_counters import flag_unit
@@ -49,7 +48,6 @@ class Records:
         select: returns the column for a statistic, in place of ``columns``.
         training_table: the prepared table, if the query belongs to a tabular plan.
         units: the units that the table states for the columns whose units the query compares.
-        is_unsettled: whether ``[records]`` neither names a person nor declines to.
     """
 
     columns: Mapping[str, Values] = field(repr=False)
@@ -59,7 +57,6 @@ class Records:
     select: Callable[[Question], Values] | None = field(default=None, repr=False)
     training_table: Table | None = field(default=None, repr=False)
     units: Mapping[str, str] = field(default_factory=dict, repr=False)
-    is_unsettled: bool = False
 
     @property
     def source(self) -> Columns:
@@ -77,8 +74,6 @@ class Records:
         if query.dictionary and self.rows_R is None:
             raise ConfigError("a data dictionary needs a registered table, but these records come from a function")
         if query.noise is not None:
-            if self.is_unsettled:
-                require_records_person(self.columns)
             require_people(query, count_people(query, self.source, self.people_R, self.person_column), min_records)
         counters_K = encode(query, self.source, self.people_R, self.person_column)
         if query.has_units_step:
@@ -136,8 +131,6 @@ def read_table_records(
         ConfigError: the file cannot be read, or does not fit the query's dictionary.
     """
     table = read_entry(entry, home, query.columns, spellings=any(isinstance(one, Top) for one in query.questions))
-    if query.noise is not None:
-        require_table_person(entry, home)
     from ...table_readers.dictionary.coerce import (
         coerce_numbers,  # needs pyarrow, whose absence ``read_entry`` explains
     )
@@ -199,7 +192,7 @@ def read_records(entry: RecordsEntry, base_folder: Path, code_sha256: str = "") 
         raise ConfigError(f"{entry.entry} is a {type(function).__name__}, expected a function that returns columns")
     columns = _to_columns(entry.entry, _call_reader(entry.entry, lambda: function(**entry.parameters)))
     if not entry.person:
-        return Records(columns, is_unsettled=entry.person is None)
+        return Records(columns)
     try:
         return Records(columns, find_column(columns, entry.person), entry.person)
     except ConfigError as error:

@@ -18,7 +18,6 @@ from ....errors import SiteVeto
 from ....privacy.queries.overlap import QuerySketch, sketch_query
 from ....privacy.queries.policy import ExposureLimits, require_people
 from ...table_readers.registration import read_entry
-from ...table_readers.repeats import require_table_person
 from ..analyses.method import Exposure, Records
 from ..query import Query
 from ..selection import measure_first_step
@@ -153,8 +152,6 @@ class RecordsCache:
 def read_analysis_records(entry: TableEntry, home: Path, query: Query, *, preview: bool = False) -> Records:
     """Read a registered table for a query's analyses. A ``preview`` does not count towards ``data.max_definitions``."""
     table = read_entry(entry, home, query.columns)
-    if query.noise is not None:
-        require_table_person(entry, home)
     from .analysis_records import prepare_records  # needs pyarrow, whose absence ``read_entry`` explains
 
     return prepare_records(table, query, None if preview else home)

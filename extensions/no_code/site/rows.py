@@ -8,7 +8,6 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal
 
@@ -19,14 +18,12 @@ from ....client_sdk.policy.current import open_policy
 from ....client_sdk.policy.tables.options import ReadOptions
 from ....client_sdk.policy.tables.registered import TableEntry, find_table
 from ....client_sdk.storage.home import SiteHome
-from ....client_sdk.task import no_check
 from ....columns.dictionary import Variable
 from ....columns.roles import Roles
 from ....core.configuration import validate
 from ....errors import ConfigError
 from ...table_readers.dictionary.requests import apply_dictionary
 from ...table_readers.registration import keep_first_records, read_entry, read_simulated
-from ...table_readers.repeats import require_table_person
 from ..preprocessing import Columns
 from .split import Mask, split_rows
 
@@ -39,7 +36,7 @@ class Rows:
     """Columns of a table with one row per person, the rows that are held out, and a digest of those.
 
     Unless the table ``names_people``, one person may have several of the rows. ``prepare`` returns the same
-    people from ``prepare_rows``. ``require_person`` raises ConfigError if the rows do not suit private work.
+    people from ``prepare_rows``.
     """
 
     columns: Columns
@@ -47,7 +44,6 @@ class Rows:
     split: SplitDigest
     names_people: bool
     prepare: Callable[[Mapping[str, Variable], str | None, bool], Table]
-    require_person: Callable[[], None] = no_check
 
     def select_columns(
         self, dictionary: Mapping[str, Variable] | None, *, strict: bool = True, target: str | None = None
@@ -79,9 +75,9 @@ class RegisteredRows:
         self._home = home
         self._cached: tuple[object, Rows] | None = None
 
-    def names_people(self, columns: Sequence[str]) -> bool:
-        """Return whether the table with these columns has a person ID, or raise ``SiteVeto``. It is not read."""
-        return bool(find_table(self._home, columns).person)
+    def find_person(self, columns: Sequence[str]) -> str | Literal[False] | None:
+        """Return the ``person`` of the table with these columns, or raise ``SiteVeto``. The table is not read."""
+        return find_table(self._home, columns).person
 
     def read(self, columns: Sequence[str]) -> Rows:
         """Return the rows of the table that has these columns.
@@ -97,7 +93,7 @@ class RegisteredRows:
         key = entry, tuple(columns), version
         if self._cached is None or self._cached[0] != key:
             rows = _select_rows(read_entry(entry, self._home), columns, self._home)
-            self._cached = key, replace(rows, require_person=partial(require_table_person, entry, self._home))
+            self._cached = key, rows
         return self._cached[1]
 
 
@@ -106,10 +102,9 @@ def read_file(path: Path, columns: Sequence[str], person: str | Literal[False] |
     values = {"path": str(path), "columns": columns, "person": person, "options": options}
     try:
         entry = validate(TableEntry, values, "the table")
-        rows = _select_rows(read_simulated(entry), columns, None)
+        return _select_rows(read_simulated(entry), columns, None)
     except ConfigError as error:
         raise ConfigError(f"{path}: {error}", hint=error.hint) from None
-    return replace(rows, require_person=partial(require_table_person, entry, Path()))
 
 
 def read_keys(entry: TableEntry, home: Path) -> Keys:

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 import numpy as np
 
@@ -16,6 +16,7 @@ from ....algorithms.personal.base import LAST_ROW
 from ....algorithms.private_training.fixed import calibrate_dp_sgd
 from ....client_sdk.task import DpSgdParameters, EvaluationOutline, LocalResult, Measurement, TrainingJob
 from ....client_sdk.tasks.continual.row_set import RowSet
+from ....client_sdk.tasks.person import TABLE_REFUSAL
 from ....client_sdk.tasks.pooled_metrics import PooledMetrics
 from ....client_sdk.training.algorithm.runner import with_proximal_term
 from ....client_sdk.training.schedule import list_rates, planned_steps
@@ -41,19 +42,20 @@ class TabularTask:
     Args:
         read: Returns the rows with the given columns, or refuses. It returns the same object while they are unchanged.
         initial: The initial model, in a simulation. A site always receives it from the server.
-        names_people: Returns whether the table with the given columns has a person ID, without reading it.
+        find_person: Returns the ``person`` of the table with the given columns, without reading it.
     """
 
     name = TABULAR_TASK
+    person_refusal = TABLE_REFUSAL
     _can_run_examples_alone = True  # see ``find_own_code_obstacle``
 
     def __init__(
         self,
         read: Callable[[Sequence[str]], Rows],
         initial: Model | None = None,
-        names_people: Callable[[Sequence[str]], bool] | None = None,
+        find_person: Callable[[Sequence[str]], str | Literal[False] | None] | None = None,
     ) -> None:
-        self._read, self._initial, self._names_people = read, initial, names_people
+        self._read, self._initial, self._find_person = read, initial, find_person
         self._encoded: tuple[Rows, Preprocessing, Inputs, Floats] | None = None
         self._is_checked = False  # whether the encoded rows have passed a strict check of the dictionary
 
@@ -109,7 +111,6 @@ class TabularTask:
             raise ConfigError("DP-SGD needs privacy settings, but job.privacy is None")
         require_supported(job)
         dimensions = Dimensions.from_parameters(job.training.parameters)
-        self._read(_list_columns(job.training.parameters)).require_person()  # a refusal here costs no budget
         unit = self._read_unit(job.training.parameters)
         return replace(calibrate_dp_sgd(job.privacy, job.training, dimensions.rows_per_site, job.rounds), unit=unit)
 
@@ -118,15 +119,16 @@ class TabularTask:
         """The unit of differential privacy in the current run."""
         return self._read_unit(current_parameters())
 
-    def require_person(self) -> None:
-        """Raise ConfigError if the table of the current run has repeated person IDs, but no ``person``."""
-        self._read(_list_columns(current_parameters())).require_person()
+    @property
+    def person(self) -> str | Literal[False] | None:
+        """The ``person`` of the current run's table, which is not read."""
+        return self._find_person(_list_columns(current_parameters())) if self._find_person else False
 
     def outline_evaluation(self) -> EvaluationOutline:
         """Describe the evaluation without reading the table."""
-        if self._names_people is None:
+        if self._find_person is None:
             return EvaluationOutline()
-        return EvaluationOutline(unit="both" if self._names_people(_list_columns(current_parameters())) else "example")
+        return EvaluationOutline(unit="both" if self.person else "example")
 
     def _read_unit(self, parameters: Mapping[str, Any]) -> Coverage:
         return "both" if self._read(_list_columns(parameters)).names_people else "example"
@@ -200,7 +202,7 @@ class TabularTask:
 def build_task(home: str) -> TabularTask:
     """Return the task that trains on the tables registered at the site in ``home``."""
     rows = RegisteredRows(Path(home))
-    return TabularTask(rows.read, names_people=rows.names_people)
+    return TabularTask(rows.read, find_person=rows.find_person)
 
 
 def _find_pooled_metrics(model: Model) -> PooledMetrics:
