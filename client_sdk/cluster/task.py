@@ -152,6 +152,7 @@ class ClusterTask:
         self._refuse_kept_optimizer(job)  # before the ledger is charged
         if job.privacy is not None and self.task.train_function is None:
             self.task.rehearsals.require(job, partial(self._rehearse, job))  # instead of the task's own, in one process
+        self.task._cached.people.per_round = True  # the ranks read the IDs in every round
         return self.task.private_terms(job)
 
     def _rehearse(self, job: TrainingJob) -> bool:

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from ...core.class_names import Names
 from ...models.base_state import BaseState
 from ...models.layout import Layout
+from ..data.people.cache import PeopleCache
 from ..data.people.copies import CopyFinder
 from ..dpsgd.encoder_cache.store import OutputStore
 from ..training.class_numbering import DeclaredNames, StoredNames
@@ -29,5 +30,6 @@ class TaskCache:
     run: str = ""  # of the latest round of DP-SGD
     module: ModuleSummary | None = None
     find_copies: CopyFinder = field(default_factory=CopyFinder)
+    people: PeopleCache = field(default_factory=PeopleCache)
     traced_targets: dict[tuple[Names, StoredNames], StoredNames] = field(default_factory=dict)
     observed_structures: dict[str, str] = field(default_factory=dict)  # by the plan's parameters

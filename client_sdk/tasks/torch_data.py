@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import multiprocessing
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -18,7 +19,8 @@ from ..data.cache import discard_result
 from ..data.held_out.overlap import digest_set, sets_overlap
 from ..data.held_out.records import hash_record
 from ..data.held_out.seed import SPLIT_SEED, draw_training_set, seed_data, split_seed
-from ..data.people.columns import Person, find_people, hide_person, remove_person
+from ..data.people.cache import PeopleCache, is_in_memory
+from ..data.people.columns import Person, hide_person, remove_person
 from ..data.people.contents import hash_examples, reading_alike
 from ..data.people.copies import choose_row_rule
 from ..data.people.disjoint import fingerprint_held_out, fingerprint_records
@@ -35,6 +37,7 @@ from ..training.datasets import (
     own_batch_size,
     visits_all,
 )
+from ..training.examples import CheckedExamples
 from ..training.order import length_of
 from ..training.rng import isolated_randomness
 from ..training.trainer import (
@@ -72,7 +75,17 @@ class TaskData:
         batches = for_poisson_sampling(batches) if private else batches
         if self.task.recipe is None and job.training.states("batch_size"):
             note_batch_size(data, batches)
-        return batches
+        return replace(batches, examples=self.list_checked(batches)) if private else batches
+
+    def list_checked(self, batches: Batches) -> Examples:
+        """Return the distinct examples, in a form for which ``find_units`` need not load every person ID again."""
+        examples, person, workers = distinct_examples(batches), self.task.person, batches.workers
+        if person is None or isinstance(examples, CheckedExamples) or is_in_memory(examples):
+            return examples
+        context = workers.multiprocessing_context or multiprocessing
+        if callable(person) and workers.num_workers and context.get_start_method() != "fork":  # it cannot be pickled
+            return examples
+        return CheckedExamples(examples)
 
     def test_batches(self, data: Data, device: torch.device) -> Batches:
         batches = self.task.batches(data, own_batch_size(data) or self.task.evaluation_batch_size, device)
@@ -165,7 +178,9 @@ class TaskData:
                 return ""
             examples = distinct_examples(self.task.test_batches(() if held_out is None else held_out, cpu))
             if self.task.person is not None:
-                return fingerprint_people(training.examples, examples, self.task.person, check)
+                return fingerprint_people(
+                    training.examples, examples, self.task.person, check, self.task._cached.people
+                )
             return fingerprint_records(training.examples, examples, check, choose_row_rule(self.task.equal_rows))
 
     def fingerprint_sample(self) -> str:
@@ -182,13 +197,15 @@ class TaskData:
         return "/".join(digests)
 
 
-def fingerprint_people(training: Examples, held_out: Examples, person: Person, check: Callable[[], None]) -> str:
+def fingerprint_people(
+    training: Examples, held_out: Examples, person: Person, check: Callable[[], None], cache: PeopleCache
+) -> str:
     """Return the SHA-256 of the held-out set, or "" if a person has examples in both sets.
 
     Raises:
         ConfigError: an example has no valid person ID.
     """
-    people = find_people(training, person, check), find_people(held_out, person, check)
+    people = cache.find(training, person, check), cache.find(held_out, person, check)  # read afresh
     return fingerprint_held_out(*people, hash_examples(held_out, check, prepare=partial(remove_person, person=person)))
 
 

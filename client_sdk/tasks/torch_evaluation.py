@@ -45,6 +45,7 @@ from .mapped_evaluation import EvaluationPasses, MappedEvaluation
 from .observed_predictions import LossObserver
 from .outage import OutageWait
 from .pooled_metrics import PooledMetrics
+from .torch_data import TaskData
 from .torch_pass import SEED, DivisionFailed, EvaluationPass, Metrics, PassResult, Replicas, copy_batch
 
 if TYPE_CHECKING:
@@ -90,7 +91,7 @@ class Evaluator:
         def find_units(batches: Batches) -> People | None:
             if batches.is_stream and task.person is None:  # it need not fit in memory
                 return None
-            return task.find_units(distinct_examples(batches), batches.check)
+            return task.find_units(TaskData(task).list_checked(batches), batches.check)
 
         return Evaluator(
             task.name,

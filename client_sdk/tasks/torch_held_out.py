@@ -22,9 +22,6 @@ from ..data.people.identifiers import People
 from ..dpsgd.encoder_cache.encoders import hash_base
 from ..dpsgd.graph.frozen_outputs import FrozenOutputs, open_cache
 from ..task import EvaluationOutline, Measurement
-from ..training.datasets import (
-    distinct_examples,
-)
 from ..training.order import length_of
 from ..training.trainer import (
     Batches,
@@ -35,6 +32,7 @@ from .means.torch_means import find_means, find_predictions, find_weight_obstacl
 from .outage import OutageWait
 from .pooled_metrics import PooledMetrics
 from .recipe import require_separate_records
+from .torch_data import TaskData
 from .torch_dp_sgd import TaskDpSgd
 from .torch_evaluation import Evaluator, SeparateEvaluation, log_first_errors
 from .torch_rehearsal import rehearse_evaluation
@@ -132,7 +130,7 @@ class TaskEvaluation:
     def open_units(self, device: torch.device, share: slice, *, by_person: bool) -> tuple[Batches, list[list[int]]]:
         held_out = self.task.test_data()
         data = self.task.test_batches(() if held_out is None else held_out, device)
-        examples: Any = distinct_examples(data)
+        examples: Any = TaskData(self.task).list_checked(data)
         units = [[index] for index in range(len(examples))]
         if self.task.person is None:
             records = self.task.find_units(examples)

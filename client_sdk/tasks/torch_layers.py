@@ -20,6 +20,7 @@ from ..training.datasets import for_poisson_sampling
 from ..training.loading import Batches
 from .layer_sizes import LayerSizes
 from .recipe import apply_settings
+from .torch_data import TaskData
 from .typical import keep_typical, round_size
 
 if TYPE_CHECKING:
@@ -75,7 +76,7 @@ def _measure(task: TorchTask, runner: Runner, layout: Layout, data: Batches) -> 
 
 
 def _count_units(task: TorchTask, data: Batches) -> int:
-    people = task.find_units(data.examples, data.check)
+    people = task.find_units(TaskData(task).list_checked(data), data.check)
     return round_size(len(data.examples if people is None else people))
 
 

@@ -32,7 +32,7 @@ from ..config.devices.choice import UNSET, parse_device
 from ..config.mean_metrics import MetricFindings
 from ..data.cache import read_data_once
 from ..data.held_out.seed import SPLIT_SEED, seed_data
-from ..data.people.columns import Person, find_people
+from ..data.people.columns import Person
 from ..data.people.identifiers import People
 from ..dpsgd.calibration import repeat_measurement
 from ..dpsgd.encoder_cache.resident import ModuleKeeper
@@ -255,7 +255,7 @@ class TorchTask:
 
     def find_people(self, examples: Examples, check: Callable[[], None] = no_check) -> People | None:
         """Group examples by person, or return None if the task names none. Raise ConfigError for an invalid ID."""
-        return None if self.person is None else find_people(examples, self.person, check)
+        return None if self.person is None else self._cached.people.find(examples, self.person, check)
 
     def find_units(self, examples: Examples, check: Callable[[], None] = no_check) -> People | None:
         """Return the privacy units, or None if each example is one.

@@ -8,6 +8,7 @@ from ...core.parameters import use_parameters
 from ...plan import LocalTraining, Plan
 from ...planning.ported_training import PortedTraining, describe_ported
 from ...protos.messages import LayerReport
+from ..data.cache import read_data_once
 from ..task import Task, get_layout
 from ..tasks.duration import estimate_seconds
 from ..tasks.interchange.description import describe_task
@@ -142,7 +143,7 @@ class SurveyData(Call[DataSurvey]):
     training: LocalTraining | None = None
 
     def perform(self, task: Task, control: Control) -> DataSurvey:
-        with use_parameters(self.training.parameters if self.training else {}):
+        with use_parameters(self.training.parameters if self.training else {}), read_data_once():
             return survey_task(task, control.check)
 
 

@@ -3,12 +3,35 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from typing import Any, Literal
 
 # When to use a dataset's ``__getitems__``: never, only if it returns a list of examples, or whatever it returns.
 BatchedReads = Literal["never", "lists", "always"]
 
 _watchers: list[Callable[[int | None], None]] = []
+
+
+@dataclass(eq=False, repr=False)
+class CheckedExamples:
+    """A dataset whose examples count as unreadable if ``accepts(index, example)`` is false. See ``PeopleCache``."""
+
+    dataset: Any
+    accepts: Callable[[int, Any], bool] | None = None
+
+    @property
+    def source_rows(self) -> Any:
+        """The dataset, for ``locate_examples``."""
+        return self.dataset
+
+    def __len__(self) -> int:
+        return len(self.dataset)
+
+    def __getitem__(self, index: int) -> Any:
+        example = self.dataset[index]
+        if self.accepts is not None and not self.accepts(int(index), example):
+            raise LookupError("the example's person has changed since the run read the IDs")
+        return example
 
 
 def watch_reads(watcher: Callable[[int | None], None]) -> None:

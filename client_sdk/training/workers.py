@@ -24,7 +24,7 @@ from torch.utils.data import DataLoader, Dataset, IterableDataset, get_worker_in
 
 from ...core.logs import log_event
 from .batch_types import map_batch
-from .examples import forget_watchers
+from .examples import CheckedExamples, forget_watchers
 from .generators import use_global_generator
 from .rng import isolated_randomness
 
@@ -151,7 +151,8 @@ def _start_worker(initialize: Callable[[int], None] | None, number: int) -> None
         signal.signal(signal.SIGTERM, signal.SIG_IGN)
     ForkingPickler.register(Tensor, _reduce_tensor)
     info: Any = get_worker_info()
-    object.__setattr__(info, "dataset", info.dataset.dataset)  # the task's code expects its own dataset there
+    own = info.dataset.dataset  # the task's code expects its own dataset there
+    object.__setattr__(info, "dataset", own.dataset if isinstance(own, CheckedExamples) else own)
     if initialize is not None:
         initialize(number)
     use_global_generator(info.dataset)  # starting a process or initialize may have replaced it

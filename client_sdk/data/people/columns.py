@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -16,32 +16,24 @@ from ...task import no_check
 from ...training.examples import read_example
 from ...training.loading import Collate, Examples
 from ...training.rng import isolated_randomness
-from .identifiers import UNREADABLE, People, group_by_person, spell_id
+from .identifiers import UNREADABLE, spell_id
 
 log = logging.getLogger(__name__)
 
 Person = str | int | Callable[[Any], Any]
 
 
-def find_people(examples: Examples, person: Person, check: Callable[[], None] = no_check) -> People:
-    """Group a dataset's examples by person. Unless the dataset holds the column itself, this loads every example.
+def read_ids(examples: Examples, person: Person, check: Callable[[], None] = no_check) -> Sequence[Any]:
+    """Return each example's ID as it is stored, or ``UNREADABLE``. Raise ConfigError if ``person`` does not apply.
 
     An example that cannot be loaded belongs to nobody, because a failed job would reveal it.
-
-    Raises:
-        ConfigError: an example has no valid ID.
     """
-    return group_by_person(read_ids(examples, person, check))
-
-
-def read_ids(examples: Examples, person: Person, check: Callable[[], None] = no_check) -> Sequence[Any]:
-    """Return each example's ID as it is stored, or ``UNREADABLE``. Raise ConfigError if ``person`` does not apply."""
     with isolated_randomness(0, torch.device("cpu")):
-        column = None if callable(person) else _find_column(examples, person)
-        return list(_load_ids(examples, person, check)) if column is None else column
+        column = None if callable(person) else find_column(examples, person)
+        return list(load_ids(examples, person, check)) if column is None else column
 
 
-def _find_column(dataset: Any, name: str | int) -> Sequence[Any] | None:
+def find_column(dataset: Any, name: str | int) -> Sequence[Any] | None:
     """Return the IDs that a dataset holds beside its examples, as torchvision's datasets hold ``targets``."""
     if isinstance(name, int):
         if type(dataset) is TensorDataset and -len(dataset.tensors) <= name < len(dataset.tensors):
@@ -54,17 +46,20 @@ def _find_column(dataset: Any, name: str | int) -> Sequence[Any] | None:
         if hasattr(own, "__len__") and not isinstance(own, str | Mapping) and len(own) == len(dataset):
             return list(own.to_numpy() if hasattr(own, "iloc") else own)
     if isinstance(dataset, Subset):
-        whole = _find_column(dataset.dataset, name)
+        whole = find_column(dataset.dataset, name)
         return None if whole is None else [whole[int(index)] for index in dataset.indices]
     if isinstance(dataset, ConcatDataset):
-        parts = [_find_column(part, name) for part in dataset.datasets]
+        parts = [find_column(part, name) for part in dataset.datasets]
         return None if None in parts else [value for part in parts for value in part or ()]
     return None
 
 
-def _load_ids(examples: Examples, person: Person, check: Callable[[], None]) -> Iterator[Any]:
-    failed = False
-    for index in range(len(examples)):
+def load_ids(
+    examples: Examples, person: Person, check: Callable[[], None], indices: Iterable[int] | None = None
+) -> Iterator[Any]:
+    """Load all examples, or those at ``indices``, and yield their IDs as ``read_ids`` returns them."""
+    failed = indices is not None  # only a whole pass logs a failure
+    for index in range(len(examples)) if indices is None else indices:
         check()
         try:
             example = read_example(examples, index)

@@ -10,6 +10,7 @@ import hashlib
 import numbers
 import re
 from collections.abc import Hashable, Iterable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -45,6 +46,14 @@ class People:
 
     def __len__(self) -> int:
         return len(self.ids)
+
+    def has_id(self, index: int, value: Any) -> bool:
+        """Return whether the example at ``index`` was grouped under this ID, which may be ``UNREADABLE``."""
+        if (number := self.person_N[index]) < 0 or value is UNREADABLE:
+            return bool(number < 0) and value is UNREADABLE
+        with suppress(_InvalidIdError):
+            return _normalise(value) == self.ids[number]
+        return False
 
 
 def group_by_person(ids: Iterable[Any]) -> People:

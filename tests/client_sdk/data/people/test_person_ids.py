@@ -10,7 +10,7 @@ import pandas as pd
 import pytest
 import torch
 from foedus import TorchTask, TrainingJob
-from foedus.client_sdk.data.people.columns import find_people
+from foedus.client_sdk.data.people.cache import PeopleCache
 from foedus.client_sdk.data.people.identifiers import group_by_person
 from foedus.client_sdk.losses import ClassificationLoss
 from foedus.errors import ConfigError
@@ -45,6 +45,10 @@ class Scans(Dataset):
 @dataclass
 class Visit:
     patient: str
+
+
+def find_people(examples, person):
+    return PeopleCache().find(examples, person, lambda: None)
 
 
 def groups(people):

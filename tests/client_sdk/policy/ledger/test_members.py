@@ -10,6 +10,7 @@ import pytest
 import torch
 from dp_accounting import get_epsilon_gaussian
 from foedus.client_sdk.data.held_out.records import hash_record
+from foedus.client_sdk.data.people.cache import PeopleCache
 from foedus.client_sdk.data.people.disjoint import fingerprint_records
 from foedus.client_sdk.policy.ledger.balance import compute_guarantee
 from foedus.client_sdk.policy.ledger.entries import Use
@@ -100,7 +101,7 @@ def test_a_split_of_an_earlier_release_continues(site):
 def test_a_person_keeps_their_key_when_their_records_change(site):
     def run(training, held_out):
         sets = ([(random.random(), one) for one in ids] for ids in (training, held_out))
-        return site.charge(site.name(fingerprint_people(*sets, 1, no_check)))
+        return site.charge(site.name(fingerprint_people(*sets, 1, no_check, PeopleCache())))
 
     run(TRAINING, HELD_OUT)
     assert run(TRAINING - {3}, HELD_OUT | {200}) < math.inf
