@@ -223,7 +223,16 @@ def _register_table(launcher: list[str], home: Path, seed: int, num_rows: int) -
         csv.writer(file).writerows(
             [[*COLUMNS, "outcome"], *zip(*numbers_RC.T, wards_R, sexes_R, outcomes_R, strict=True)]
         )
-    options = ["--home", str(home), "--columns", ",".join([*COLUMNS, "outcome"]), "--max-epsilon", "8"]
+    options = [
+        "--home",
+        str(home),
+        "--columns",
+        ",".join([*COLUMNS, "outcome"]),
+        "--person",
+        "none",
+        "--max-epsilon",
+        "8",
+    ]
     command, environment = (
         [*launcher, "site", "data", "add", str(path), *options],
         os.environ | {"OMP_NUM_THREADS": "1"},

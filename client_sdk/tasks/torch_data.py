@@ -202,10 +202,12 @@ def fingerprint_people(
 ) -> str:
     """Return the SHA-256 of the held-out set, or "" if a person has examples in both sets.
 
+    It reads every ID again, which renews ``cache``.
+
     Raises:
         ConfigError: an example has no valid person ID.
     """
-    people = cache.find(training, person, check), cache.find(held_out, person, check)  # read afresh
+    people = cache.find(training, person, check), cache.find(held_out, person, check)
     return fingerprint_held_out(*people, hash_examples(held_out, check, prepare=partial(remove_person, person=person)))
 
 

@@ -30,7 +30,7 @@ class CheckedExamples:
     def __getitem__(self, index: int) -> Any:
         example = self.dataset[index]
         if self.accepts is not None and not self.accepts(int(index), example):
-            raise LookupError("the example's person has changed since the run read the IDs")
+            raise LookupError("the example's person has changed since the IDs were read")
         return example
 
 

@@ -47,7 +47,8 @@ def heart_task(training: Patients, test: Patients, scaling: Scaling = UNSCALED) 
         train_data=lambda: dataset(training),
         test_data=lambda: dataset(test),
         metrics=metrics,
-        equal_rows="patients",  # the source lists each patient once
+        person=False,  # the source lists each patient once
+        equal_rows="patients",
     )
 
 

@@ -49,6 +49,7 @@ def task_for(*, data: str, model: str = MODEL, lora: bool = True) -> TorchTask:
         text=TEXT,
         target=LABEL,
         max_length=MAX_LENGTH,
+        person=False,  # ε protects a dialogue
         peft_config=peft.LoraConfig(
             r=8,
             lora_alpha=16,

@@ -55,7 +55,7 @@ class Rows(lightning.LightningDataModule):
 
 
 def task(data: str) -> foedus.TorchTask:
-    return foedus.from_lightning(Classifier, Rows(data))
+    return foedus.from_lightning(Classifier, Rows(data), person=False)  # each row is a different person
 
 
 if __name__ == "__main__":

@@ -44,6 +44,7 @@ task = foedus.TorchTask(
     loss=lambda model, batch: criterion(model(batch["image"]), batch["label"]),
     train_data=train_data,
     test_data=test_data,
+    person=False,  # each scan is a different patient
     evaluation_loss=lambda model, batch: criterion(*segment(model, batch)),
     metrics=foedus.PooledMetrics("segmentation", 2, predict=segment),
 )

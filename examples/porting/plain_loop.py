@@ -36,6 +36,7 @@ def task(data: str) -> foedus.TorchTask:
         loss=compute_loss,
         train_data=lambda: split_rows(data)[0],
         test_data=lambda: split_rows(data)[1],
+        person=False,  # ε protects a row
         metrics=foedus.PooledMetrics("multiclass", 10),
     )
 

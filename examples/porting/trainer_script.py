@@ -36,7 +36,7 @@ def build_trainer(path: str) -> transformers.Trainer:
 
 
 def task(data: str) -> foedus.TorchTask:
-    return foedus.from_trainer(lambda: build_trainer(data), person=False)  # a repeated text is not a person
+    return foedus.from_trainer(lambda: build_trainer(data), person=False)  # each row is a different person
 
 
 if __name__ == "__main__":

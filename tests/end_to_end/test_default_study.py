@@ -26,7 +26,7 @@ def draw(size, seed):
 
 def make(size=100):
     return foedus.TorchTask(
-        name="risk", model=lambda: torch.nn.Linear(8, 2), loss=ClassificationLoss(),
+        name="risk", model=lambda: torch.nn.Linear(8, 2), loss=ClassificationLoss(), person=False,
         train_data=lambda: draw(size, size), test_data=lambda: draw(size // 2, size + 1),
     )
 """

@@ -123,7 +123,7 @@ async def test_a_tabular_plan_is_reviewed_without_any_query(tmp_path):
     async with open_sites(tmp_path, give_all()) as sites:
         files = write_sites(tmp_path, make_patients(2000), (0.1, 0.2, 0.3, 0.4))
         for home, file in zip(sites.homes.values(), files, strict=True):
-            options = ["--columns", ",".join([*FEATURES, "cost"]), "--max-epsilon", "4"]
+            options = ["--columns", ",".join([*FEATURES, "cost"]), "--person", "none", "--max-epsilon", "4"]
             added = CliRunner().invoke(root, ["site", "data", "add", str(file), "--home", str(home.path), *options])
             assert added.exit_code == 0, added.output
         await sites.disconnect()

@@ -235,7 +235,7 @@ async def test_a_new_site_validates_a_tabular_model(tmp_path):
         homes = [await sites.add_site(f"site-{index}", source=make_adder(0.0)) for index in range(4)]
         sites.sign()
         for home, file in zip(homes, write_sites(tmp_path, make_patients(6000), (0.1, 0.2, 0.3, 0.4)), strict=True):
-            options = ["--columns", ",".join([*FEATURES, "cost", "outcome"]), "--max-epsilon", "12"]
+            options = ["--columns", ",".join([*FEATURES, "cost", "outcome"]), "--person", "none", "--max-epsilon", "12"]
             added = CliRunner().invoke(root, ["site", "data", "add", str(file), "--home", str(home.path), *options])
             assert added.exit_code == 0, added.output
         await sites.start_sites(homes)

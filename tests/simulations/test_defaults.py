@@ -91,14 +91,9 @@ class Visits(TensorDataset):
         self.patient_id = [number // 3 for number in range(300)]
 
 
-def test_repeated_patients_refuse_only_private_simulations_until_they_are_declined():
+def test_a_simulation_needs_no_person():
     sets = foedus.split_records(Visits(), [0.7, 0.3], key="patient_id")
-    with pytest.raises(ConfigError, match="must name its person"):
-        foedus.simulate(make_task(*sets), {"rounds": 2}, sites=3)
-    with pytest.raises(ConfigError, match="must name its person"):
-        foedus.simulate_gain(make_task(*sets), sizes=[50, 50, 50])
-    assert foedus.simulate(make_task(*sets), sites=3, rounds=1).rounds
-    assert foedus.simulate(make_task(*sets, person=False), {"rounds": 2}, sites=3).privacy
+    assert "per example" in foedus.simulate(make_task(*sets), {"rounds": 2}, sites=3).privacy
 
 
 @pytest.mark.slow

@@ -1510,17 +1510,20 @@ MUTATIONS = {
         "self.query_epsilon is not None",
         "False",
     ),
-    "repeated-patients-trained": Mutation(
-        "TaskDpSgd.calibrate",
-        "test_dp_sgd_is_refused_if_patients_repeat",
-        "raise refuse_repeats(self.task.name, evidence)",
+    "unstated-person-trained": Mutation(
+        "PrivacyBudgets.plan_use",
+        "test_a_task_without_a_person_is_refused_before_any_charge",
+        "raise ConfigError(refusal)",
         "pass",
     ),
-    "repeated-ids-answered": Mutation(
-        "require_table_person",
-        "test_ids_that_repeat_after_the_registration_refuse_only_private_work",
-        "if evidence:",
-        "if False:",
+    "unstated-person-answered": Mutation(
+        "analysis_budget._require_person", "test_a_stored_table_without_a_person_refuses_only_private_work"
+    ),
+    "changed-person-trained": Mutation(
+        "PeopleCache.find",
+        "test_a_person_who_moves_to_other_indices_is_still_clipped_once",
+        "partial(_has_same_person, people, person)",
+        "None",
     ),
     "stored-tabular-plan-takes-defaults": Mutation(
         "TabularPlan._add_default_defences",
@@ -1578,12 +1581,6 @@ MUTATIONS = {
         "test_sbatch_needs_an_address_that_the_nodes_can_reach",
         "address == LOCAL_ADDRESS",
         "False",
-    ),
-    "repeated-patients-simulated": Mutation(
-        "require_private_tasks",
-        "test_repeated_patients_refuse_only_private_simulations_until_they_are_declined",
-        "require_person(task, training=trains, held_out=evaluates)",
-        "pass",
     ),
     "noise-by-surprise": Mutation(
         "Plan._require_choice_of_privacy",

@@ -97,6 +97,7 @@ async def enrolled(
     if operator:
         invitation = replace(invitation, roster_key=operator.public_key().public_bytes_raw())
     await join(invitation, home, clock=SystemClock(), tasks=tasks)
+    home.simulated.touch()  # as in a local federation, a task need not state its person
     text = policy + home.policy.read_text() + policy_tables
     opt_outs = {key: value for key, value in OPEN_POLICY.items() if opt_out and key not in tomllib.loads(text)}
     home.policy.write_text(tomlkit.dumps(opt_outs) + text)

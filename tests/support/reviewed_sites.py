@@ -43,7 +43,7 @@ def make_task(seed=0, num_people=60, *, overlaps=False, **changes):
         "person": 2,
     }
     if changes.get("person", 2) is None:
-        rows = [row[:2] for row in rows]
+        rows, changes = [row[:2] for row in rows], changes | {"person": False}
     return foedus.TorchTask(**settings | changes)
 
 

@@ -39,4 +39,5 @@ task = TorchTask(
     optimizer=lambda parameters, training: RecordingSGD(parameters.values(), lr=training.learning_rate),
     train_data=lambda: split()[0],
     test_data=lambda: split()[1],
+    person=False,
 )

@@ -10,6 +10,8 @@ from release import RELEASES, ROOT
 RECORDED = {name: release for name, release in RELEASES.items() if (release.recorded / "api.tsv").exists()}
 # The changelog has the upgrade step for each.
 REMOVED = {
+    "foedus:TorchTask": ["source_files"],
+    "foedus:TorchTask.source_files": ["source_files"],
     "foedus:TorchTask.find_units": ["held_out"],
     "foedus.extensions.analytics.answer:Answers.to_json": ["with_unmatched"],
 }

@@ -1,4 +1,4 @@
-"""Keep the people of a dataset for a run, if finding them means loading every example.
+"""Keep the people of a dataset between rounds, if finding them means loading every example.
 
 The data may change meanwhile. An example is therefore only read as the person's to whom it was assigned, so that a
 stale grouping cannot put one person into two privacy units.
@@ -87,8 +87,7 @@ class PeopleCache:
         return None
 
     def _make_key(self, dataset: Examples) -> tuple[object, ...]:
-        scope = get_data_scope()
-        return scope and (scope.run, self.per_round and scope.round), to_json(current_parameters()), len(dataset)
+        return self.per_round and get_data_scope(), to_json(current_parameters()), len(dataset)
 
 
 def is_in_memory(dataset: Examples) -> bool:

@@ -17,8 +17,7 @@ transformers.logging.disable_progress_bar()
 def read_rows(path, split):
     """Return the "train" or "test" rows of a CSV file with the columns text and label. A quarter is held out."""
     with open(path, encoding="utf-8-sig", newline="") as file:
-        # A row keeps its set when others come and go. If the rows name patients, add key="patient_id" here,
-        # and person="patient_id" to the task, so that ε protects a patient and not only one row.
+        # A row keeps its set when others come and go. If the rows name patients, add key="patient_id" here.
         train, test = split_records(list(csv.DictReader(file)), [0.75, 0.25])
     return train if split == "train" else test
 
@@ -31,6 +30,7 @@ def make_task(data=None):
         objective="classification",
         labels=LABELS,
         max_length=128,
+        person=False,  # each row is a different patient; otherwise name their ID, as in person="patient_id"
         train_data=lambda: read_rows(data, "train"),
         test_data=lambda: read_rows(data, "test"),
         peft_config=peft.LoraConfig(r=8, target_modules=["query", "value"]),

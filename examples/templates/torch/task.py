@@ -19,8 +19,7 @@ def load_data(site, split):
     size = SITE_SIZES[site % len(SITE_SIZES)]
     labels = torch.multinomial(shares, size, replacement=True, generator=generator)
     examples = TensorDataset(centres[labels] + torch.randn(len(labels), NUM_FEATURES, generator=generator), labels)
-    # An example keeps its set when others come and go. If your examples name patients, add key="patient_id" here,
-    # and person="patient_id" to the task, so that ε protects a patient and not only one example.
+    # An example keeps its set when others come and go. If your examples name patients, add key="patient_id" here.
     train, test = split_records(examples, [0.8, 0.2])
     return train if split == "train" else test
 
@@ -43,6 +42,7 @@ def make_task(site=0):
         model=build_model,
         loss=compute_loss,
         metrics=PooledMetrics("multiclass", NUM_CLASSES),
+        person=False,  # each example is a different patient; otherwise name their ID, as in person="patient_id"
         train_data=lambda: load_data(site, "train"),
         test_data=lambda: load_data(site, "test"),
     )

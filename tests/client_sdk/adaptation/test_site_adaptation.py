@@ -180,7 +180,20 @@ async def test_a_tabular_model_is_adapted(tmp_path, target, model):
     async with Consortium(tmp_path) as world:
         homes = [await world.add_site(f"s{index}", tasks={}) for index in range(3)]
         for home, file in zip(homes, ("patients.csv", "others.csv", "others.csv"), strict=True):
-            enter("site", "data", "add", file, "--columns", ",".join(frame), "--max-epsilon", 8, "--home", home.path)
+            enter(
+                "site",
+                "data",
+                "add",
+                file,
+                "--columns",
+                ",".join(frame),
+                "--person",
+                "none",
+                "--max-epsilon",
+                8,
+                "--home",
+                home.path,
+            )
         world.sign()
         await train(world, homes, make_plan(target, model, 8.0, keys, rounds=2))
     home = homes[0]

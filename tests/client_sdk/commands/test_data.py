@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import re
 import tomllib
 from contextlib import nullcontext
 from datetime import time
@@ -17,14 +16,15 @@ from foedus.client_sdk.diagnostics.doctor import check_tables
 from foedus.client_sdk.policy import Policy, WorkRequest, check, format_policy_toml
 from foedus.client_sdk.policy.code_approval import load_policy
 from foedus.client_sdk.policy.ledger.entries import Use
-from foedus.client_sdk.rounds.budget import open_ledger
+from foedus.client_sdk.rounds.budget import PrivacyBudgets, open_ledger
 from foedus.client_sdk.storage.home import SiteHome
-from foedus.client_sdk.tasks.repeats import require_person
+from foedus.client_sdk.tasks.person import find_refusal
 from foedus.core.configuration import load
 from foedus.core.parameters import use_parameters
 from foedus.errors import BudgetExhausted, ConfigError, SiteVeto
 from foedus.extensions.analytics.query import Query
 from foedus.extensions.analytics.sessions import build_reserve_event
+from foedus.extensions.analytics.site.analysis_budget import require_analysis_budget, require_query_budget
 from foedus.extensions.analytics.site.preview_query import preview_query
 from foedus.extensions.analytics.site.records import read_records, read_table_records
 from foedus.extensions.analytics.site.responder import choose_source
@@ -34,6 +34,7 @@ from opt_outs import OPEN_POLICY, OPEN_TOML
 
 TABLE = "Export\n\nID;Name;Age;Sex\n" + "".join(f"0{row};Miller;{50 + row},5;{'FM'[row % 2]}\n" for row in range(8))
 COLUMNS = ("--columns", "age,sex")
+NO_PERSON = ("--person", "none")
 
 
 class Site:
@@ -55,7 +56,7 @@ class Site:
         return CliRunner().invoke(root, arguments, catch_exceptions=False).output
 
     def add(self, *words):
-        return self.run("add", self.file, *COLUMNS, *words)
+        return self.run("add", self.file, *COLUMNS, *words, *(() if "--person" in words else NO_PERSON))
 
     def choose(self, query, records=None, cohort_size=5):
         return choose_source(self.policy, records, query, cohort_size, time(12))
@@ -84,64 +85,52 @@ RETURNS = TABLE + "7;Miller;58,5;M\n"
 NOISY = {"noise": {"multiplier": 2}}
 
 
-def test_repeated_person_ids_are_registered_only_with_a_choice(site):
-    site.file.write_text(RETURNS)
-    with pytest.raises(ConfigError, match=r"--person COLUMN, or --person none") as refused:
-        site.add()
-    assert "the column 'ID' has only 8 different values in 9 rows; use --person ID" in refused.value.hint
+@pytest.mark.parametrize("text", [TABLE, RETURNS.replace("ID;", "nhs_number;")], ids=["unique", "another name"])
+def test_a_site_with_a_budget_must_be_told_the_person(site, text):
+    site.file.write_text(text)
+    with pytest.raises(ConfigError, match=r"--person COLUMN.* --person none"):
+        site.run("add", site.file, *COLUMNS)
     assert not site.policy.data.tables
     assert "ε = 8 per row" in site.add("--person", "none")
-    assert site.read_rows(["age"])["age"].size == 9
-    assert not RegisteredRows(site.home.path).names_people(["age"])
-    assert "ε = 8 per person" in site.add("--person", "id")
+    assert site.read_rows(["age"])["age"].size == text.count("Miller")
+    assert "ε = 8 per person" in site.add("--person", "id" if text == TABLE else "nhs_number")
+    assert site.read_rows(["age"])["age"].size == 8
     with pytest.raises(ConfigError, match="per row"):
         site.add("--person", "none")
 
 
-def test_ids_that_repeat_after_the_registration_refuse_only_private_work(site):
-    site.add()
-    site.count(count(**NOISY))
-    site.file.write_text(RETURNS)
-    assert "private work is refused" in site.run("show")
-    assert site.count(count()) == [9]
-    task = build_task(str(site.home.path))
+def open_budgets(site):
+    return PrivacyBudgets(site.home, "trial", open_ledger(site.home, LedgerSettings()))
+
+
+def test_a_stored_table_without_a_person_refuses_only_private_work(site):
+    site.run("add", site.file, *COLUMNS, "--max-epsilon", "none")
+    budgets, query = open_budgets(site), count(**NOISY)
+    require_query_budget(budgets, query, site.choose(query), "q")
+    site.home.policy.write_text(site.home.policy.read_text().replace('max_epsilon = "none"', "max_epsilon = 8"))
+    with pytest.raises(ConfigError, match="--person none"):
+        require_query_budget(budgets, query, site.choose(query), "q")
+    with pytest.raises(ConfigError, match="--person none"):
+        require_analysis_budget(budgets, site.policy, query, "q")
     with use_parameters({"target": "age", "features": ["sex"]}):
-        for work in (lambda: site.count(count(**NOISY)), lambda: require_person(task, training=False)):
-            with pytest.raises(ConfigError, match="--person none") as refused:
-                work()
-            assert not re.search(r"\d|'ID'", str(refused.value)), "the server sees the message"
-
-
-def test_a_site_without_a_budget_registers_repeated_ids(site):
-    site.file.write_text(RETURNS)
-    assert "private work is refused" in site.add("--max-epsilon", "none")
-
-
-@pytest.mark.parametrize(
-    ("header", "cells", "options"),
-    [
-        ("subject", ["maths", "art"] * 20, ()),
-        ("STUDYID", ["trial-1"] * 40, ()),
-        ("ward_id", [*range(20)] * 2, ()),
-        ("patient_id", [*range(38), "", ""], ()),
-        ("patient_id", [*range(20)] * 2, ("--where", "age < 20")),
-    ],
-)
-def test_a_table_with_one_row_for_each_patient_needs_no_person(site, header, cells, options):
-    site.file.write_text(f"{header},age,sex\n" + "".join(f"{cell},{age},F\n" for age, cell in enumerate(cells)))
-    assert "private work is refused" not in site.add(*options)
+        assert "--person none" in find_refusal(build_task(str(site.home.path)))
+    assert not check_tables(site.home, site.policy)[0].ok
+    assert site.count(count()) == [8]
+    site.add("--person", "none")
+    require_query_budget(budgets, query, site.choose(query), "q")
 
 
 @pytest.mark.parametrize("person", [None, False, "patient_id"])
-def test_a_noisy_query_on_records_needs_the_person_of_repeated_ids(tmp_path, person):
-    (tmp_path / "visits.py").write_text("def read():\n    return {'patient_id': [1, 1, 2], 'age': [50, 51, 60]}\n")
+def test_a_noisy_query_on_records_needs_their_person(site, person):
+    (site.home.path / "visits.py").write_text(
+        "def read():\n    return {'patient_id': [1, 1, 2], 'age': [50, 51, 60]}\n"
+    )
     entry = RecordsEntry(
         **tomllib.loads(format_records_toml(RecordsEntry(entry="visits.py:read", person=person)))["records"]
     )
-    records = read_records(entry, tmp_path)
-    assert records.compute_counters(count()).tolist() == [2 if person else 3]
+    assert read_records(entry, site.home.path).compute_counters(count()).tolist() == [2 if person else 3]
     with pytest.raises(ConfigError, match="person = false") if person is None else nullcontext():
-        records.compute_counters(count(**NOISY))
+        require_query_budget(open_budgets(site), count(**NOISY), entry, "q")
 
 
 def test_adding_reports_and_allows_exactly_the_listed_columns(site):
@@ -283,9 +272,9 @@ def test_tables_must_be_distinguishable(site):
     site.add()
     (other := site.file.with_name("v2.csv")).write_text(TABLE)
     with pytest.raises(ConfigError, match="same columns"):
-        site.run("add", other, *COLUMNS)
-    assert "This replaces patients-2024" in site.run("add", other, *COLUMNS, "--replaces", "patients-2024")
-    site.run("add", site.file, "--columns", "age,name", "--name", "names")
+        site.run("add", other, *COLUMNS, *NO_PERSON)
+    assert "This replaces patients-2024" in site.run("add", other, *COLUMNS, *NO_PERSON, "--replaces", "patients-2024")
+    site.run("add", site.file, "--columns", "age,name", *NO_PERSON, "--name", "names")
     assert [table["name"] for table in json.loads(site.run("ls", "--json"))["data"]] == ["v2", "names"]
     assert site.count(count("sex")) == [8]
     with pytest.raises(SiteVeto, match="several tables"):

@@ -39,7 +39,7 @@ def run(site, *words, answers=None):
 
 
 def add_table(site, *words):
-    return run(site, "data", "add", str(site.home.path / "t.csv"), "--columns", "age", *words)
+    return run(site, "data", "add", str(site.home.path / "t.csv"), "--columns", "age", "--person", "none", *words)
 
 
 def append(site, text):

@@ -21,7 +21,8 @@ settings = {
     "train_data": lambda: rows,
     "loss": lambda model, batch: torch.nn.functional.cross_entropy(model(batch[0]), batch[1]),
 }
-private = foedus.TorchTask(**settings)
+private = foedus.TorchTask(**settings, person=False)
+unstated = foedus.TorchTask(**settings)
 own_loop = foedus.TorchTask(**settings, train_function=lambda model, data, job: None)
 arrays = foedus.ArrayTask(name="heart", initial=lambda seed: {"w": numpy.zeros(2)}, train=lambda w, job: (w, 5, {}))
 """
@@ -56,6 +57,15 @@ async def test_a_site_without_flags_has_all_three_defences_and_says_so(federatio
     for words in ("budget: ε = 8 ", "waits for approval", "secure aggregation is required", "pin-roster-key KEY"):
         assert words in said
     assert said.endswith("--dashboard\n")
+
+
+async def test_only_a_site_with_a_budget_must_be_told_the_person(federation, tmp_path):
+    fed = federation()
+    async with fed.running() as address:
+        with pytest.raises(ConfigError, match="person=False"):
+            await join(fed, address, "--task", "heart.py:unstated")
+        assert (fed.asked, (tmp_path / "home").exists()) == ([], False)
+        await join(fed, address, "--task", "heart.py:unstated", "--max-epsilon", "none")
 
 
 @pytest.mark.parametrize("task", ["own_loop", "arrays"])

@@ -234,7 +234,14 @@ def test_the_cost_follows_the_approved_limit(tmp_path):
     assert percentage <= int(stated[1]) <= percentage + 1.1
 
 
-@pytest.mark.parametrize(("person", "people"), [(None, " (patients not counted)"), (2, ", of 11 patients")])
+@pytest.mark.parametrize(
+    ("person", "people"),
+    [
+        (None, ". What identifies a person is not stated"),
+        (False, ". Each record is declared to be a different person"),
+        (2, ", of 11 patients. Field 2 identifies a person"),
+    ],
+)
 def test_a_task_shows_its_records_and_patients(tmp_path, person, people):
     def load(ids):
         return TensorDataset(torch.randn(len(ids), 3), torch.zeros(len(ids), 1), torch.tensor(ids))

@@ -37,7 +37,8 @@ def losses(model, batch):
 def task(size=100, **options):
     return foedus.TorchTask(
         name="risk", model=lambda: torch.nn.Linear(5, 2), loss=lambda model, batch: losses(model, batch).mean(),
-        example_losses=losses, train_data=lambda: load(size)[0], test_data=lambda: load(size)[1], **options,
+        example_losses=losses, train_data=lambda: load(size)[0], test_data=lambda: load(size)[1], person=False,
+        **options,
     )
 """
 

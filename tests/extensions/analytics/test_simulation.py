@@ -74,22 +74,12 @@ def test_a_misspelt_option_is_refused(files):
         foedus.simulate_analysis(QUERY, files | {"a": {"path": "0.csv", "renme": {}}})
 
 
-def test_exact_analysis_warns_of_repeated_person_ids(files):
-    rows = (f"{row // 2},{WEIGHTS[row]},{PRESSURES[row // 2]}" for row in range(20))
-    files["a"].write_text("\n".join(["Patient ID,weight,pressure", *rows]))
-    (warning,) = foedus.simulate_analysis(QUERY, files).warnings
-    assert warning.startswith("a: the column 'Patient ID' has only 10 different values in 20 rows")
-    assert not foedus.simulate_analysis(QUERY, files | {"a": {"path": files["a"], "person": "patient_id"}}).warnings
-
-
-def test_noisy_analysis_needs_the_person_named_or_declined(tmp_path):
+def test_noisy_analysis_needs_no_person(tmp_path):
     (path := tmp_path / "t.csv").write_text(
         "patient_id,a,b\n" + "".join(f"{n // 2},{n // 2 % 2},1\n" for n in range(200))
     )
     files = dict.fromkeys("xyz", path)
-    with pytest.raises(ConfigError, match="must name its person"):
-        foedus.simulate_analysis(NOISY, files)
-    for person in ("patient_id", False):
+    for person in ("patient_id", False, None):
         assert foedus.simulate_analysis(NOISY, files, person=person).epsilon
 
 

@@ -78,16 +78,6 @@ def test_two_sites_are_refused_with_the_fix(tmp_path):
     assert "add a site" in refused.value.hint
 
 
-def test_a_simulation_with_dp_needs_the_person_of_repeated_ids(tmp_path):
-    files = write_sites(tmp_path, make_patients(600).assign(patient_id=lambda frame: frame.index // 3))
-    plan = BARE | {"rounds": 1, "aggregator": "mean"}
-    with pytest.raises(ConfigError, match="--person none") as refused:
-        foedus.simulate_tabular(plan, files)
-    assert "person='patient_id' or person=False" in refused.value.hint
-    assert foedus.simulate_tabular(plan, files, person=False).privacy
-    assert foedus.simulate_tabular(plan | {"privacy": "none"}, files).rounds
-
-
 @pytest.mark.slow
 @pytest.mark.parametrize("shares", [(0.3, 0.7), (0.15, 0.25, 0.6), (0.1, 0.2, 0.3, 0.4)], ids=len)
 def test_a_bare_plan_runs_at_default_sites(tmp_path, shares):

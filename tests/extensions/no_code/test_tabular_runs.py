@@ -55,7 +55,9 @@ async def federation(folder, budget="8", bystanders=0, policy="", profile=(), sh
         sign_roster(local, key)
         for home, file in zip(homes, write_sites(folder, make_patients(3000), shares), strict=False):
             options = ["--columns", ",".join([*FEATURES, "cost", "outcome"]), "--max-epsilon", budget, *profile]
-            added = CliRunner().invoke(root, ["site", "data", "add", str(file), "--home", str(home.path), *options])
+            added = CliRunner().invoke(
+                root, ["site", "data", "add", str(file), "--person", "none", "--home", str(home.path), *options]
+            )
             assert added.exit_code == 0, added.output
 
         async def submit(plan):
@@ -138,7 +140,7 @@ async def test_other_codes_and_an_undecided_target_leave_the_whole_budget(tmp_pa
         file = tmp_path / f"site-{index}.csv"
         pd.read_csv(file).assign(**changes).to_csv(file, index=False)
         options += ("--columns", ",".join([*FEATURES, "readmitted"]), "--home", str(trial.homes[index].path))
-        assert CliRunner().invoke(root, ["site", "data", "add", str(file), *options]).exit_code == 0
+        assert CliRunner().invoke(root, ["site", "data", "add", str(file), "--person", "none", *options]).exit_code == 0
 
     plan, notes = make_plan("readmitted", "logistic", 8, rounds=2), []
     async with federation(tmp_path) as trial:
@@ -373,7 +375,7 @@ async def test_statistics_are_gathered_anew_after_a_correction_unless_the_run_is
         for index, home in enumerate(trial.homes):
             file = tmp_path / f"site-{index}.csv"
             pd.read_csv(file).eval(f"income = income * {factor}").to_csv(file, index=False)
-            words = ["site", "data", "add", str(file), "--columns", ",".join([*FEATURES, "cost"])]
+            words = ["site", "data", "add", str(file), "--person", "none", "--columns", ",".join([*FEATURES, "cost"])]
             assert CliRunner().invoke(root, [*words, "--home", str(home.path)]).exit_code == 0
         while True:  # the sites announce it when they next read their policies
             members = await trial.local.operator().ListSites(operations_pb2.ListSitesRequest())

@@ -60,11 +60,6 @@ def test_each_unit_is_clipped_and_evaluated_once(options, num_units):
     assert (len(units), sum("dice" in one for unit in units for one in unit)) == (num_units, 6)
 
 
-def test_repeated_patients_in_a_monai_dataset_are_seen():
-    assert "3 different values in 6 rows" in make_task("aaabbc").describe_repeats(held_out=False)
-    assert not make_task("abcdef").describe_repeats(held_out=False)
-
-
 def test_patches_of_two_patients_are_no_example():
     task = replace(make_task(""), person="patient_id")
     with pytest.raises(ConfigError, match="no person ID"):

@@ -111,9 +111,8 @@ def test_private_statistics_on_registered_files(tmp_path, sites):
         WRITERS["a"](frames[0], tmp_path / "a" / "table")
         federation.ask(query)
         run_site_command(federation, "a", "data", "remove", "table")
-        run_site_command(
-            federation, "a", "data", "add", tmp_path / "a" / "table", "--columns", "age,ward", "--name", "new"
-        )
+        options = "--columns", "age,ward", "--person", "none", "--name", "new"
+        run_site_command(federation, "a", "data", "add", tmp_path / "a" / "table", *options)
         (table,) = run_site_command(federation, "a", "status")["tables"]
         assert 7 < table["epsilon"] < 8
         assert "the privacy budget of dataset site does not allow this" in list_refusals(query)
