@@ -29,7 +29,9 @@ class CheckedExamples:
 
     def __getitem__(self, index: int) -> Any:
         example = self.dataset[index]
-        if self.accepts is not None and not self.accepts(int(index), example):
+        if self.accepts is None:
+            return example
+        if not self.accepts(int(index), example):
             raise LookupError("the example's person has changed since the IDs were read")
         return example
 

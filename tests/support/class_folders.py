@@ -63,6 +63,7 @@ def build_task(data, **options):
         "model": lambda: torch.nn.Linear(3, 3),
         "loss": ClassificationLoss(),
         "test_data": data,
+        "person": False,
         "metrics": foedus.PooledMetrics("multiclass", 3),
     }
     return foedus.TorchTask(name="toy", train_data=data, **fields | options)

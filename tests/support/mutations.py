@@ -1520,10 +1520,10 @@ MUTATIONS = {
         "analysis_budget._require_person", "test_a_stored_table_without_a_person_refuses_only_private_work"
     ),
     "changed-person-trained": Mutation(
-        "PeopleCache.find",
+        "CheckedExamples.__getitem__",
         "test_a_person_who_moves_to_other_indices_is_still_clipped_once",
-        "partial(_has_same_person, people, person)",
-        "None",
+        "not self.accepts(int(index), example)",
+        "False",
     ),
     "stored-tabular-plan-takes-defaults": Mutation(
         "TabularPlan._add_default_defences",

@@ -111,13 +111,13 @@ class Federation(LocalFederation):
             columns = ["age", "days", "ward", "cost"]  # also those of ``add_table``
             self.open_records(home.name, "toy.py:records_for", {"index": index}, policy={"columns": columns})
 
-    def add_table(self, index):
+    def add_table(self, index, *flags):
         """Register a table in which ``cost`` is 100 + 2 ``days``, plus 30 in the ward "surgery"."""
         home = self.home(index)
         rows = [(20 + (7 * row + index) % 60, ("medicine", "surgery")[row % 3 == 0]) for row in range(400)]
         lines = (f"{days},{ward},{100 + 2 * days + 30 * (ward == 'surgery')}\n" for days, ward in rows)
         (home / "costs.csv").write_text("days,ward,cost\n" + "".join(lines))
-        options = ("--columns", "days,ward,cost", "--home", home.resolve())
+        options = (*flags, "--columns", "days,ward,cost", "--home", home.resolve())
         self.json("site", "data", "add", (home / "costs.csv").resolve(), *options)
         for path in home.glob("*.toml"):  # the home can now be moved
             path.write_text(path.read_text().replace(f"{home.resolve()}/", ""))

@@ -244,7 +244,7 @@ def start_new_dataset(federation):
 def run_administration_commands(federation):
     federation.json("site", "studies", "--home", "site-5")  # it now has a budget
     federation.enrol(6, policy="max_epsilon = 8.0")
-    federation.add_table(6)
+    federation.add_table(6, "--person", "none")
     federation.json("site", "status", "--home", "site-6")
     for command in ("site status", "site doctor", "ledger show", "ledger export", "ledger verify"):
         for home in ("site-0", "site-5"):

@@ -277,7 +277,10 @@ def test_a_table_shows_its_patients_and_columns_as_they_are_now(tmp_path, is_tab
     assert "cannot be counted" in summarise(site)
     (tmp_path / "t.csv").write_text("id,age,ill\n1,50,0\n1,51,0\n2,60,1\n")
     text = summarise(site)
-    assert f"t.csv, which now has 3 records, of 2 patients. Columns: {'ill, ' * is_tabular}age." in text
+    assert (
+        f"t.csv, which now has 3 records, of 2 patients. “id” identifies a person. Columns: {'ill, ' * is_tabular}age."
+        in text
+    )
     assert ("predicts ill" if is_tabular else "all its users get the results") in text
     assert "can reveal single records" in text
     assert "With differential privacy (added noise)" not in text

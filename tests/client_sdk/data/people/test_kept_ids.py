@@ -33,7 +33,7 @@ class Files(torch.utils.data.Dataset):
         if (patient := self.store.ids[index]) is None:
             raise FileNotFoundError
         assert (info := get_worker_info()) is None or type(info.dataset) is Files
-        return {"x": torch.tensor([100.0 * (patient == self.store.marked)]), "patient": patient}
+        return {"x": torch.tensor([100.0 if patient == self.store.marked else 0.0]), "patient": patient}
 
 
 def make_task(store, **fields):
