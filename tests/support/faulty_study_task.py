@@ -84,6 +84,6 @@ def make(home, person="patient", device="cpu"):
         metrics=foedus.PooledMetrics("multiclass", 2),
         train_data=lambda: Scans(home, held_out=False),
         test_data=lambda: Scans(home, held_out=True),
-        person=person or None,
+        person=person or False,
         device=device,
     )

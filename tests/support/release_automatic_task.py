@@ -22,4 +22,5 @@ def task_for(*, index):
         loss=ClassificationLoss(),
         train_data=lambda: draw_examples(index),
         test_data=lambda: draw_examples(100 + index),
+        person=False,
     )

@@ -111,6 +111,12 @@ class Federation(LocalFederation):
             columns = ["age", "days", "ward", "cost"]  # also those of ``add_table``
             self.open_records(home.name, "toy.py:records_for", {"index": index}, policy={"columns": columns})
 
+    def state_person(self, index):
+        """Take the upgrade step for a stored task in which each example is a different person."""
+        task = self.home(index) / "toy.py"
+        task.write_text(task.read_text().replace("TorchTask(", "TorchTask(person=False, "))
+        self.json("site", "approve", "toy", "--yes", "--home", self.home(index))
+
     def add_table(self, index, *flags):
         """Register a table in which ``cost`` is 100 + 2 ``days``, plus 30 in the ward "surgery"."""
         home = self.home(index)

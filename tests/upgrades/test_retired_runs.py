@@ -82,6 +82,7 @@ def test_new_run_continues_from_the_last_model_and_adds_to_its_epsilon(federatio
     reported = read_reported(federation)
     federation.start_server()
     for index in federation.sites:
+        federation.state_person(index)
         federation.start(index)
     federation.json("run", "fetch", reported["run"], "last", federation.folder / "initial", "--force")
     private = 'privacy = { unit = "example", target_epsilon = 3.0 }\ntraining = { steps = 2, batch_size = 30 }'

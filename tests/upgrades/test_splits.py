@@ -67,6 +67,9 @@ def test_ledger_covers_every_record_after_a_new_study(federation, lost):
     reported, old_rows = read_reported(federation), read_rows(federation)
     federation.start_server()
     for index in federation.sites:
+        federation.state_person(index)
+        for log in federation.home(index).glob("*-rows"):  # the approval has tried the loss
+            log.unlink()
         if lost != "nothing":
             shutil.rmtree(federation.home(index) / lost)
         federation.start(index)

@@ -40,11 +40,11 @@ def require_query_budget(budgets: PrivacyBudgets, query: Query, source: Source, 
     use = budgets.plan_answer(run, (NoiselessRelease(),), get_unit(source))
     if query.noise is None:
         budgets.require(use)
-    else:
-        _require_person(budgets, source, run)
     if query.reserve is not None:  # it must fit whichever set a record was in before
         events = (build_reserve_event(query.reserve),)
         budgets.require(replace(use, purpose="training", events=events, split=NEXT_SPLIT))
+    if query.noise is not None:
+        _require_person(budgets, source, run)
 
 
 def require_analysis_budget(budgets: PrivacyBudgets, policy: Policy, query: Query, run: str) -> None:
