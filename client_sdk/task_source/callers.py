@@ -26,13 +26,8 @@ class CallSite:
     end: tuple[int | None, int | None]
 
 
-def list_calling_files() -> list[str]:
-    """Return the files on the call stack that belong to the user: foedus's caller, and all that are not libraries."""
-    return [frame.f_code.co_filename for frame in _list_user_frames()]
-
-
 def list_call_sites() -> tuple[CallSite, ...]:
-    """Return the running calls in those files, innermost first. The source is read now, before it is edited."""
+    """Return the running calls in the user's files, innermost first, with their source before any edit."""
     sites = []
     for frame in _list_user_frames():
         file = frame.f_code.co_filename
@@ -49,6 +44,7 @@ def is_replaced_by_user() -> bool:
 
 
 def _list_user_frames() -> list[FrameType]:
+    """Return the frame of foedus's caller, and the outer ones that are not in libraries."""
     frames = [
         frame
         for frame, _ in traceback.walk_stack(sys._getframe())

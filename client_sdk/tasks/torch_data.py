@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import multiprocessing
 from collections import deque
 from collections.abc import Callable, Mapping
 from contextlib import suppress
@@ -20,13 +21,13 @@ from ..data.held_out.keys import SplitDigest
 from ..data.held_out.overlap import digest_set, sets_overlap
 from ..data.held_out.records import hash_record, resolve_subsets
 from ..data.held_out.seed import SPLIT_SEED, draw_training_set, seed_data, split_seed
-from ..data.people.columns import Person, find_people, hide_person, remove_person
+from ..data.people.cache import PeopleCache, is_in_memory
+from ..data.people.columns import Person, hide_person, remove_person
 from ..data.people.contents import hash_examples, reading_alike
 from ..data.people.copies import choose_row_rule
 from ..data.people.disjoint import fingerprint_held_out, fingerprint_records
 from ..data.people.identifiers import People
-from ..data.people.repeats import describe_repeated_keys, describe_stored_ids
-from ..task import TrainingJob, no_check
+from ..task import TrainingJob
 from ..training.class_numbering import DeclaredNames, TaskClasses
 from ..training.class_numbers import RenumberingCollate
 from ..training.datasets import (
@@ -38,6 +39,7 @@ from ..training.datasets import (
     own_batch_size,
     visits_all,
 )
+from ..training.examples import CheckedExamples
 from ..training.order import length_of
 from ..training.rng import isolated_randomness
 from ..training.trainer import (
@@ -78,7 +80,17 @@ class TaskData:
         batches = for_poisson_sampling(batches) if private else batches
         if self.task.recipe is None and job.training.states("batch_size"):
             note_batch_size(data, batches)
-        return batches
+        return replace(batches, examples=self.list_checked(batches)) if private else batches
+
+    def list_checked(self, batches: Batches) -> Examples:
+        """Return the distinct examples, in a form for which ``find_units`` need not load every person ID again."""
+        examples, person, workers = distinct_examples(batches), self.task.person, batches.workers
+        if person is None or isinstance(examples, CheckedExamples) or is_in_memory(examples):
+            return examples
+        context = workers.multiprocessing_context or multiprocessing
+        if callable(person) and workers.num_workers and context.get_start_method() != "fork":  # it cannot be pickled
+            return examples
+        return CheckedExamples(examples)
 
     def test_batches(self, data: Data, device: torch.device) -> Batches:
         batches = self.task.batches(data, own_batch_size(data) or self.task.evaluation_batch_size, device)
@@ -163,18 +175,6 @@ class TaskData:
             return self.task._cached.find_copies(examples, check, choose_row_rule(self.task.equal_rows))
         return self.task.find_people(examples, check)
 
-    def describe_repeats(self, examples: Examples, *, held_out: bool, check: Callable[[], None] = no_check) -> str:
-        """Return the evidence that people repeat among the examples that a data function has just returned, or ""."""
-        if self.task.person is not None or self.task.declines_person:
-            return ""
-        find_copies = partial(self.task.find_units, examples, check)
-        functions = (self.task.train_data, self.task.test_data)
-        function, other = reversed(functions) if held_out else functions
-        evidence = describe_stored_ids(examples, find_copies) or describe_repeated_keys(
-            lambda: len(find_copies() or examples), function, other, self.task.source_files, held_out=held_out
-        )
-        return evidence and f"in the {'held-out' if held_out else 'training'} set, {evidence}"
-
     def fingerprint_split(self, check: Callable[[], None]) -> str:
         with isolated_randomness(SPLIT_SEED, torch.device("cpu")):
             cpu, held_out = torch.device("cpu"), self.task.test_data()
@@ -183,7 +183,9 @@ class TaskData:
                 return ""
             examples = distinct_examples(self.task.test_batches(() if held_out is None else held_out, cpu))
             if self.task.person is not None:
-                return fingerprint_people(training.examples, examples, self.task.person, check)
+                return fingerprint_people(
+                    training.examples, examples, self.task.person, check, self.task._cached.people
+                )
             split = fingerprint_records(training.examples, examples, check, choose_row_rule(self.task.equal_rows))
             if isinstance(split, SplitDigest):
                 samples = hash_stable_sample(training.examples), hash_stable_sample(examples)
@@ -205,13 +207,17 @@ class TaskData:
         return "/".join(digests)
 
 
-def fingerprint_people(training: Examples, held_out: Examples, person: Person, check: Callable[[], None]) -> str:
+def fingerprint_people(
+    training: Examples, held_out: Examples, person: Person, check: Callable[[], None], cache: PeopleCache
+) -> str:
     """Return the SHA-256 of the held-out set, or "" if a person has examples in both sets.
+
+    It reads every ID again, which renews ``cache``.
 
     Raises:
         ConfigError: an example has no valid person ID.
     """
-    people = find_people(training, person, check), find_people(held_out, person, check)
+    people = cache.find(training, person, check), cache.find(held_out, person, check)
     return fingerprint_held_out(*people, hash_examples(held_out, check, prepare=partial(remove_person, person=person)))
 
 

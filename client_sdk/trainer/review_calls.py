@@ -8,12 +8,13 @@ from ...core.parameters import use_parameters
 from ...plan import LocalTraining, Plan
 from ...planning.ported_training import PortedTraining, describe_ported
 from ...protos.messages import LayerReport
+from ..data.cache import read_data_once
 from ..task import Task, get_layout
 from ..tasks.duration import estimate_seconds
 from ..tasks.interchange.description import describe_task
 from ..tasks.interchange.modules import find_torch_task
 from ..tasks.layer_report import report_layers, report_size
-from ..tasks.repeats import require_person
+from ..tasks.person import find_refusal
 from ..tasks.survey import DataSurvey, survey_task
 from ..training.algorithm.structure import read_structure
 from ..training.class_numbering import TaskClasses, read_classes
@@ -31,14 +32,14 @@ class ChecksSplit(Call[bool]):
 
 
 @dataclass(frozen=True, slots=True)
-class RequireHeldOutPerson(Call[None]):
-    """Raise ``ConfigError`` if the held-out set has repeated people, and the task names no ``person``."""
+class CheckPerson(Call[str]):
+    """Return the result of ``find_refusal``."""
 
     training: LocalTraining
 
-    def perform(self, task: Task, _control: Control) -> None:
-        with use_parameters(self.training.parameters):
-            require_person(task, training=False)
+    def perform(self, task: Task, _control: Control) -> str:
+        with use_parameters(self.training.parameters):  # they may select the table
+            return find_refusal(task)
 
 
 @dataclass(frozen=True, slots=True)
@@ -142,7 +143,7 @@ class SurveyData(Call[DataSurvey]):
     training: LocalTraining | None = None
 
     def perform(self, task: Task, control: Control) -> DataSurvey:
-        with use_parameters(self.training.parameters if self.training else {}):
+        with use_parameters(self.training.parameters if self.training else {}), read_data_once():
             return survey_task(task, control.check)
 
 

@@ -234,7 +234,14 @@ def test_the_cost_follows_the_approved_limit(tmp_path):
     assert percentage <= int(stated[1]) <= percentage + 1.1
 
 
-@pytest.mark.parametrize(("person", "people"), [(None, " (patients not counted)"), (2, ", of 11 patients")])
+@pytest.mark.parametrize(
+    ("person", "people"),
+    [
+        (None, ". What identifies a person is not stated"),
+        (False, ". Each record is declared to be a different person"),
+        (2, ", of 11 patients. Field 2 identifies a person"),
+    ],
+)
 def test_a_task_shows_its_records_and_patients(tmp_path, person, people):
     def load(ids):
         return TensorDataset(torch.randn(len(ids), 3), torch.zeros(len(ids), 1), torch.tensor(ids))
@@ -270,7 +277,10 @@ def test_a_table_shows_its_patients_and_columns_as_they_are_now(tmp_path, is_tab
     assert "cannot be counted" in summarise(site)
     (tmp_path / "t.csv").write_text("id,age,ill\n1,50,0\n1,51,0\n2,60,1\n")
     text = summarise(site)
-    assert f"t.csv, which now has 3 records, of 2 patients. Columns: {'ill, ' * is_tabular}age." in text
+    assert (
+        f"t.csv, which now has 3 records, of 2 patients. “id” identifies a person. Columns: {'ill, ' * is_tabular}age."
+        in text
+    )
     assert ("predicts ill" if is_tabular else "all its users get the results") in text
     assert "can reveal single records" in text
     assert "With differential privacy (added noise)" not in text
