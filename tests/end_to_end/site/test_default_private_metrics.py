@@ -126,7 +126,7 @@ async def test_one_exact_site_does_not_hide_the_pooled_metrics_of_the_others(tmp
     assert round["evaluation_metrics"]["loss"] == pytest.approx(compute_exact(SIZES[:1])["loss"], abs=1e-9)
     group = round["pooled"]["private_group"]
     assert group["sites"] == ["site-1", "site-2", "site-3"]
-    found = {name: group["metrics"][name]["value"] for name in ("loss", "auc")}
+    found = {name.removeprefix("clipped_"): group["metrics"][name]["value"] for name in ("clipped_loss", "auc")}
     assert found == pytest.approx(compute_exact(SIZES[1:]), abs=0.08)
     assert f"auc {found['auc']:.2f}" in shown.verdict.result.split("Pooled separately")[1]
     for text in (format_run(shown), render(shown.to_json())):
