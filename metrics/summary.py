@@ -71,7 +71,7 @@ def _summarise_scans(layout: CountLayout, sections: Sections, noise: Sections) -
         rows = [one.clip(0) * is_measured(name, one, own) for one, own in zip(sections[name], noise[name], strict=True)]
         means = [float(hits / (hits + misses)) if hits + misses else None for hits, misses, _ in rows]
         metrics[name] = math.nan if means[0] is None else means[0]
-        per_class[name] = [None] * layout.indices.start + means[1:]
+        per_class[name] = [*[None] * layout.indices.start, *means[1:]]
     tables = {"per_class": per_class} if layout.num_classes <= MAX_CURVES else {}
     return Summary(metrics, tables, 0 if layout.noisy else math.ceil(sections["totals"][2]))
 

@@ -79,7 +79,7 @@ def _compare_pairs(passes: Passes, pairs: Iterator[Sequence[Any]]) -> str:
     found: list[list[Any]] = []
     is_mean = True
     for pair in pairs:
-        sketches: list[Any] = [*map(differentiate, (pair, pair[:1] * 2, pair[1:] * 2))]
+        sketches: list[Any] = [*map(differentiate, (pair, [pair[0]] * 2, [pair[1]] * 2))]
         sketches.append(differentiate(pair, len(found) + 1))
         if all(one is not None and one.shape == sketches[0].shape for one in sketches):
             found.append(sketches)

@@ -138,7 +138,7 @@ class RemoteStore(Store):
         return bool(self._ask("check", keys))
 
     def wait(self, keys: Sequence[str], timeout: timedelta | None = None) -> None:
-        deadline = time.monotonic() + (timeout or self.timeout).total_seconds()
+        deadline = time.monotonic() + (timeout or self.timeout).total_seconds()  # type: ignore[attr-defined]
         while not self.check(keys):
             if time.monotonic() > deadline:
                 raise DistStoreError(f"timed out waiting for the keys {keys}")

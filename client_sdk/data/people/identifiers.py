@@ -52,7 +52,7 @@ class People:
         if (number := self.person_N[index]) < 0 or value is UNREADABLE:
             return bool(number < 0) and value is UNREADABLE
         with suppress(_InvalidIdError):
-            return _normalise(value) == self.ids[number]
+            return bool(_normalise(value) == self.ids[number])
         return False
 
 

@@ -193,7 +193,7 @@ class ModelSource:
                 hint="use a decoder such as GPT-2 or Llama",
             )
         config.update(head)
-        if config.problem_type and config.num_labels > 1:  # a pipeline would apply a sigmoid instead of a softmax
+        if config.problem_type and config.num_labels != 1:  # a pipeline would apply a sigmoid instead of a softmax
             config.problem_type = "single_label_classification"
         if getattr(config, "use_cache", False):
             config.use_cache = False  # only generation needs the cache, and it follows generation_config

@@ -211,7 +211,7 @@ def _load_flower_module(task: Task, weights: Path) -> Any:
 
 def _find_tokenizer(task: Task) -> Any:
     collate = getattr(find_torch_task(task), "collate", None)
-    tokenizer = getattr(task, "tokenizer", None) or getattr(collate, "tokenizer", None)
+    tokenizer: Any = getattr(task, "tokenizer", None) or getattr(collate, "tokenizer", None)
     if not hasattr(tokenizer, "save_pretrained"):
         return None
     for name in ("padding_side", "truncation_side", "model_input_names"):  # only the constructor's arguments are saved

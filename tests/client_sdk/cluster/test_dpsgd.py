@@ -202,7 +202,7 @@ def site_task(site: Round) -> Task:
 
 
 def test_a_site_goes_on_by_dp_sgd_after_a_rank_was_killed_and_tells_no_loss(tmp_path: Path) -> None:
-    site = Round(tmp_path, {"dp": 2}, faults=((1, 1, "step", 30),))
+    site = Round(tmp_path, {"dp": 2}, faults=((1, 1, "private step", 7),))
     task = site_task(site)
     received = task.initial(1)
     result = train_model(task, received, private_job(checkpoints=tmp_path / "checkpoints"))

@@ -12,6 +12,7 @@ from typing import Any
 import torch
 from foedus.client_sdk.cluster.state import model_io as handover
 from foedus.client_sdk.cluster.state.storage import CommittingWriter, LocalFolder
+from foedus.client_sdk.dpsgd.step import DpSgd
 from foedus.client_sdk.tasks.torch_task import TorchTask
 from torch import nn
 from torch.nn.functional import cross_entropy
@@ -30,6 +31,7 @@ def task(faults: list[list[Any]], notes: str) -> TorchTask:
         (Path(notes) / f"rank-{generation}-{rank}.pid").write_text(str(os.getpid()))
     slow = Path(notes) / "slow"
     step = _dying(mine, "step", lambda: None)
+    DpSgd.differentiate = _dying(mine, "private step", DpSgd.differentiate)  # a traced graph does not call the loss
     CommittingWriter.write_data = _dying(mine, "write", CommittingWriter.write_data)
     for place in ("seal", "commit"):
         setattr(LocalFolder, place, _dying(mine, place, getattr(LocalFolder, place)))
