@@ -142,6 +142,8 @@ async def run_cell(folder, cell, train, test, seed=0, **keys):
     """Run a cell on shares of ``train``, and score it on ``test``. Each is a pair of features and labels."""
     write_shares(folder, *train, seed)
     width, plan = train[0].shape[1], cell.plan | {"seed": seed} | keys
+    if "rounds" in plan:  # a shortened run must state its ε
+        plan.setdefault("privacy", {"target_epsilon": 8})
     if cell.loses_site:
         plan["cohort"] = {"wait_for": "quorum", "reconnect_seconds": 3, "deadline_seconds": 45}
     async with Consortium(folder) as world:

@@ -55,7 +55,7 @@ def test_sites_report_the_same_studies_and_ledgers(federation, recording):
         for study, now in zip(released["site studies"], current["site studies"], strict=True):
             assert (study["submitter"], study["is_verified"]) == ("researcher", True)
             assert [decision["verdict"] for decision in study["decisions"]] == ["approved"]
-            for key in ("outputs", "learns", "fallback"):  # sentences whose wording is not stable
+            for key in ("outputs", "learns", "fallback", "assumption"):  # sentences whose wording is not stable
                 study.pop(key, None)
             for key in ("label", "connection") if study["state"] == "running" else ():  # whether the site is up
                 study.pop(key, None)
