@@ -46,8 +46,8 @@ class Members:
     def extend(self, training: Keys, held_out: Keys, held_out_tolerance: float) -> Members | None:
         """Return the members with the current ones, or None if a record may have changed sets.
 
-        A record that changes sets joins or leaves the held-out set. So any number of keys may be replaced if at most
-        the share ``held_out_tolerance`` of that set has joined or left.
+        A record that changes sets joins or leaves the held-out set. So any number of keys may be replaced if none has
+        joined it, and at most the share ``held_out_tolerance`` has left, as after opt-outs. A share of 1 allows both.
         """
         if _count_common(self.training, held_out) or _count_common(self.held_out, training):
             return None
@@ -56,8 +56,8 @@ class Members:
         num_known = _count_common(self.training, training) + num_kept
         num_joined, num_left = num_current - num_known, len(self.training) + len(self.held_out) - num_known
         is_replaced = min(num_joined, num_left) > MAX_REPLACED_SHARE * min(num_current, num_known + num_left)
-        keeps_held_out = num_kept >= (1 - held_out_tolerance) * max(1, len(held_out), len(self.held_out))
-        if is_replaced and not keeps_held_out:
+        keeps_held_out = len(held_out) == num_kept >= (1 - held_out_tolerance) * max(1, len(self.held_out))
+        if is_replaced and not keeps_held_out and held_out_tolerance < 1:
             return None
         if not num_joined:
             return self

@@ -360,7 +360,9 @@ def test_a_data_function_may_augment_with_its_own_generator(site):
 @pytest.mark.parametrize(
     ("training", "held_out", "both", "num_splits"),
     [
-        (range(210), range(300, 363), False, 1),  # a few new patients
+        (range(210), range(303, 360), False, 1),  # a few new patients and opt-outs
+        ([*range(200), 300, 301], range(302, 363), False, 2),  # a split by position, after the file has grown
+        (range(198), [198, 199, *range(300, 360)], False, 2),
         (range(200), range(300, 360), False, 1),
         (range(160, 360), range(60), False, 2),
         (range(30, 200), [*range(30), *range(300, 360)], False, 2),
