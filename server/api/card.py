@@ -32,7 +32,7 @@ def build_card(run: Json, model_sha256: str, file_sha256: str = "", own_sections
         subject = "the sites' own last models"
     elif rounds:
         subject = f"the model of round {(evaluated or rounds)[-1]['number']}"
-    metrics, evaluation = _describe_evaluation(run, evaluated)
+    metrics, evaluation = describe_evaluation(run, evaluated)
     result = [f"The run is {run['state']}, and has no verdict yet."]
     if verdict is not None:
         result = [f"Run {run['state']}: {verdict.label}. {verdict.result}", f"Sites: {verdict.participation}"]
@@ -69,7 +69,7 @@ def build_card(run: Json, model_sha256: str, file_sha256: str = "", own_sections
     )
 
 
-def _describe_evaluation(run: Json, evaluated: list[Json]) -> tuple[dict[str, Json], list[str | Table]]:
+def describe_evaluation(run: Json, evaluated: list[Json]) -> tuple[dict[str, Json], list[str | Table]]:
     """Return the metrics of a model's latest evaluation, and the section about them."""
     if not evaluated:
         return {}, ["This model was not evaluated."]

@@ -15,7 +15,7 @@ from foedus.client_sdk.policy.tables.options import ReadOptions
 from foedus.client_sdk.tasks.huggingface.objectives import OBJECTIVES
 from foedus.extensions.no_code.site.rows import read_file
 from foedus.metrics.regression import WIDTH
-from foedus.server.api.card import _describe_evaluation
+from foedus.server.api.card import describe_evaluation
 from opt_outs import PLAIN
 from scipy.special import expit, logit, softmax
 from sklearn import metrics as sk
@@ -53,7 +53,7 @@ def assert_equal(round, expected):
     metrics = {name.removeprefix("eval/"): value for name, value in round.metrics.items()}
     stored = {"number": 1, "model_sha256": "", "participations": [], "evaluation_metrics": metrics}
     run = {"plan": {"evaluation": {}}, "best_sha256": None}
-    card, _ = _describe_evaluation(run, [stored | {"pooled": round.pooled}])
+    card, _ = describe_evaluation(run, [stored | {"pooled": round.pooled}])
     performance = (round.pooled or {}).get("performance", {})
     figures = [*metrics.items()]
     for intervals in (card, performance.get("metrics", {}), performance.get("risks", {})):

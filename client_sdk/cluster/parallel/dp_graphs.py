@@ -69,7 +69,7 @@ class MeshShards(Shards):
         tensors = ((buffer, one) for buffer, one in memory.items() if isinstance(one, Tensor))
         weights = {key: (one, units[one.untyped_storage()]) for key, one in tensors if one.untyped_storage() in units}
         with keep_in_step(self._model, self._mesh):
-            yield _GatheringMemory({key: one for key, one in memory.items() if key not in weights}, weights)
+            yield GatheringMemory({key: one for key, one in memory.items() if key not in weights}, weights)
 
     def join_readings(self, is_valid_B: Tensor, readings_BK: Tensor) -> tuple[Tensor, Tensor]:
         if self._mesh.layout.tp == 1 or not readings_BK.numel():
@@ -94,15 +94,15 @@ class MeshShards(Shards):
         return found
 
 
-class _GatheringMemory(dict[int, Any]):
+class GatheringMemory(dict[int, Any]):
     """A program's memory, which gathers ``weights`` on demand. It holds copies, so a view outlives FSDP2's storage."""
 
     def __init__(self, present: Mapping[int, Any], weights: Mapping[int, tuple[Tensor, Any]]) -> None:
         super().__init__(present)
         self._weights = weights
 
-    def copy(self) -> _GatheringMemory:
-        return _GatheringMemory(self, self._weights)
+    def copy(self) -> GatheringMemory:
+        return GatheringMemory(self, self._weights)
 
     def __missing__(self, buffer: int) -> Any:
         needed = self._weights[buffer][1]

@@ -40,7 +40,7 @@ _EXPECTED_WARNINGS = r"torch\.distributed is .*uninitialized|Detected mismatched
 
 
 @cache
-def _open_group(_world: object, timeout_seconds: float) -> dist.ProcessGroup:
+def open_group(_world: object, timeout_seconds: float) -> dist.ProcessGroup:
     """Return a group that keeps background collectives from interleaving with those of training.
 
     Jobs share it, because destroying a gloo group can deadlock: the destructor holds the GIL and joins a worker thread
@@ -72,7 +72,7 @@ class CheckpointManager:
         """
         warnings.filterwarnings("ignore", _EXPECTED_WARNINGS)
         self._storage, self._job, self._arrangement, self._key, self._keep = storage, job, arrangement, key, keep
-        self._group = _open_group(dist.group.WORLD, timeout_seconds) if dist.is_initialized() else None
+        self._group = open_group(dist.group.WORLD, timeout_seconds) if dist.is_initialized() else None
         self._pending: tuple[str, Future[Any]] | None = None
         self._corrupt: set[str] = set()
         self._attempt = self._run_on_rank_0(self._remove_stale, "removing stale checkpoints")

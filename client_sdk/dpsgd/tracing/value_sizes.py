@@ -6,13 +6,19 @@ Each rewrite reads one scalar, which becomes a condition of the graph. It return
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 import torch
 from torch import Tensor
 
-if TYPE_CHECKING:
-    from .recording import Recorder
+
+class Recorder(Protocol):
+    """What the rewrites need from the recorder of a trace."""
+
+    def remember(self, purpose: str, tensor: Tensor, compute: Callable[[], Any]) -> Any: ...
+
+    def require_zero(self, flag: Tensor) -> None: ...
+
 
 _aten: Any = torch.ops.aten
 

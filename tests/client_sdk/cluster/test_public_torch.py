@@ -14,7 +14,8 @@ ALLOWED = {
     "model/meta_init.py": {"_apply", "_C", "_nn", "_parse_to"},
     # Noticing a changed buffer without waiting for a GPU.
     "model/buffers.py": {"_version"},
-    # Attributes of our own base classes.
+    # Attributes of our own classes.
+    "task.py": {"_cached"},
     "training/method.py": {"_prefetcher"},
     "training/step.py": {"_parameters", "_weights"},
     # Dumping NCCL's state after a hang.

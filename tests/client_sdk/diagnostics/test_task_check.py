@@ -25,7 +25,7 @@ LOSSES = {
     "pairs": lambda model, batch: (model(batch[0])[0] - model(batch[0])[2]).square().sum(),
     "ignored": lambda model, batch: cross_entropy(model(batch[0]), batch[1], ignore_index=1),
     "logged": lambda model, batch: cross_entropy(out := model(batch[0]), batch[1]) + 0 * out.sum().item(),
-    "mixed": lambda model, batch: cross_entropy(model(batch[0]), batch[1]) + model(batch[0]).mean().square(),
+    "mixed": lambda model, batch: cross_entropy(model(batch[0]), batch[1]) + 0.1 * model(batch[0]).mean().square(),
 }
 
 def make(fault=""):
@@ -87,13 +87,13 @@ def test_a_sound_task_passes_and_leaves_no_file(tmp_path):
     assert {path.name for path in set(tmp_path.iterdir()) - before} <= {"__pycache__"}
 
 
-def test_a_fitted_scale_is_quoted_without_failing_the_check(tmp_path):
+def test_a_fitted_scale_fails_the_check(tmp_path):
     (tmp_path / "risk.py").write_text(TASK.replace("    rows = [", "    x /= x.std(0)\n    rows = ["))
     result = run()
-    assert result.exit_code == 0
-    assert "fits nothing" in result.stdout
+    assert result.exit_code == 1
     line = 1 + TASK.partition("    rows = [")[0].count("\n")
-    assert f"risk.py, line {line}: `x /= x.std(0)`" in result.stdout
+    assert f"risk.py, line {line}, computes a scaler" in result.stdout
+    assert "Standardize" in result.stdout
 
 
 @pytest.mark.usefixtures("noise_limit")
@@ -145,7 +145,7 @@ def test_an_error_that_the_server_is_not_told_comes_with_its_traceback():
     assert "mat1 and mat2" in report("--with", "fault=width")[1]["DP-SGD"]["traceback"]
 
 
-def test_a_changed_objective_is_a_warning():
+def test_a_slightly_changed_objective_is_a_warning():
     result = run("--with", "fault=mixed")
     assert result.exit_code == 0
     assert "warning: the loss depends on the whole batch" in result.stdout

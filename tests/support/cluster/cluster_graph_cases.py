@@ -9,7 +9,7 @@ from cluster_cases import CPU, TRAINING
 from foedus import TorchTask
 from foedus.client_sdk.cluster.mesh import make_mesh
 from foedus.client_sdk.cluster.parallel.build import parallelize_model
-from foedus.client_sdk.cluster.parallel.dp_graphs import _GatheringMemory
+from foedus.client_sdk.cluster.parallel.dp_graphs import GatheringMemory
 from foedus.client_sdk.cluster.training.dpsgd import build_rank_dp_sgd
 from foedus.client_sdk.config.cluster import ClusterSettings
 from foedus.client_sdk.dpsgd.graph.program import Program
@@ -95,7 +95,7 @@ def run(layout, variant, settings):
     model = parallelize_model(task, mesh, ClusterSettings(**settings), TRAINING, CPU, data.batch(range(2)))
     terms = DpSgdParameters(ExamplePrivacy(noise_multiplier=1.0, clip_norm=CLIP_NORM), NUM, NUM, 1, 1.0)
     method = build_rank_dp_sgd(model, task, data, 3, terms, None)
-    gather, trace, execute = _GatheringMemory.__missing__, Tracer.trace, Program.run
+    gather, trace, execute = GatheringMemory.__missing__, Tracer.trace, Program.run
     held, traced, products = [0], [0], [0]
 
     def trace_and_measure(*arguments):
@@ -115,7 +115,7 @@ def run(layout, variant, settings):
 
     with (
         observe_passes() as passes,
-        patch.object(_GatheringMemory, "__missing__", gather_and_count),
+        patch.object(GatheringMemory, "__missing__", gather_and_count),
         patch.object(Tracer, "trace", trace_and_measure if layout.shard else trace),
         patch.object(Program, "run", run_and_count),
     ):

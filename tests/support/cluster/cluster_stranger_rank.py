@@ -14,7 +14,7 @@ def perform(rank):
     from foedus.client_sdk.cluster.mesh import make_mesh
     from foedus.client_sdk.cluster.model.partial_forward import Activations
     from foedus.client_sdk.cluster.parallel import stage
-    from foedus.client_sdk.cluster.state.checkpoint import _open_group
+    from foedus.client_sdk.cluster.state.checkpoint import open_group
     from torch.distributed import checkpoint
 
     def hand_over():
@@ -37,7 +37,7 @@ def perform(rank):
         "handover": hand_over,
         "mesh": lambda: make_mesh(rank.world.layout, "cpu"),
         "subgroup": lambda: mesh.subgroup([[0, 1]], timedelta(seconds=60)),
-        "group": lambda: _open_group(None, 60),
+        "group": lambda: open_group(None, 60),
     }.items():
         try:
             exchange()

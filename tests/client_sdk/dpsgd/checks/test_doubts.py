@@ -5,6 +5,7 @@ import pytest
 import torch
 from foedus.client_sdk.diagnostics.example_trial import FindFaults
 from foedus.client_sdk.trainer.call import NO_CONTROL
+from foedus.errors import ConfigError
 from torch.utils.data import TensorDataset
 
 X = torch.randn(20, 4, generator=torch.Generator().manual_seed(0))
@@ -39,20 +40,22 @@ def list_warnings(task):
     ],
 )
 def test_a_simulation_reports_the_same_doubt_whatever_the_records(loss, text, caplog, monkeypatch):
-    (warning,) = list_warnings(make(loss, COUNTS + 10))
+    (warning,) = list_warnings(make(loss, COUNTS + 100))
     assert text in warning
     assert caplog.messages.count(warning) == 1
     monkeypatch.setattr("foedus.simulations.simulation.require_sound_tasks", lambda *_: None)  # it reads the records
     assert list_warnings(make(loss)) == [warning]
 
 
-def test_sample_weights_that_may_never_be_zero_are_not_refused():
+def test_sample_weights_are_refused_only_if_dividing_by_their_sum_changes_the_loss():
     def loss(model, batch):
         errors = model(batch[0])[:, 0].square()
         return errors.mean() + errors @ (batch[1] / batch[1].sum())
 
-    (warning,) = list_warnings(make(loss, COUNTS + 0.5))
+    (warning,) = list_warnings(make(loss, COUNTS + 100.5))
     assert "only beside other examples" in warning
+    with pytest.raises(ConfigError, match="no mean over the examples"):
+        list_warnings(make(loss, COUNTS + 0.5))
 
 
 def test_an_invalid_synthetic_value_is_no_doubt():
