@@ -12,7 +12,7 @@ from .core.extras import explain_imports, require_supported_platform
 
 require_supported_platform()
 
-__version__ = "0.8.0"
+__version__ = "0.9.0"
 
 __all__ = [
     "ArrayTask",

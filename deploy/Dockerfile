@@ -1,5 +1,5 @@
 # Image for both servers and sites. Build it from the repository root:
-#   docker build -f deploy/Dockerfile -t foedus:0.8.0 .
+#   docker build -f deploy/Dockerfile -t foedus:0.9.0 .
 # For a server-only image without torch: --build-arg EXTRAS=server,postgres,s3
 # To add the packages that a task imports: --build-arg TASK_PACKAGES="nibabel pydicom"
 # The tag follows Python's and Debian's security updates if you build with --pull.

@@ -3,7 +3,7 @@ name: foedus-site
 
 services:
   site:
-    image: foedus:0.8.0
+    image: foedus:0.9.0
     pull_policy: never
     init: true
     restart: unless-stopped
