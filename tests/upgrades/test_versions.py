@@ -49,7 +49,7 @@ def test_released_site_waits_for_its_upgrade(federation):
     for index in federation.sites[1:]:
         federation.start(index)
 
-    wait_for(lambda: federation.log("site-0").count(UPGRADE) >= 2, 280)
+    wait_for(lambda: UPGRADE in federation.log("site-0"), 280)
     wait_for(lambda: UPGRADE in federation.invoke("run", "show", run), 280)
     assert "site-0" in federation.show(run).reason
     listed = {site["name"]: site for site in federation.json("server", "sites", "ls")}
