@@ -621,7 +621,7 @@ MUTATIONS = {
     ),
     "rerouted-example-is-lost": Mutation("TrialPlanner.note", "test_a_group_takes_few_passes_and_matches_the_loop"),
     "bad-index-keeps-its-slot": Mutation(
-        "Recorder.require_zero", "test_an_example_that_leaves_its_group_changes_no_other"
+        "recording.Recorder.require_zero", "test_an_example_that_leaves_its_group_changes_no_other"
     ),
     "graph-shares-python-randomness": Mutation(
         "Tracer.trace", "test_the_loop_is_explained", "read_python_generators()", "0"
