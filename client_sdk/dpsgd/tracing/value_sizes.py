@@ -13,7 +13,7 @@ from torch import Tensor
 
 
 class Recorder(Protocol):
-    """What the rewrites need from the recorder of a trace."""
+    """The methods of ``recording.Recorder`` that this module calls."""
 
     def remember(self, purpose: str, tensor: Tensor, compute: Callable[[], Any]) -> Any: ...
 
