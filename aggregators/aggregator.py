@@ -21,7 +21,7 @@ from .by_groups import decide_by_groups
 from .compute.engine import NotFinite, combine_into, find_non_finite_rows, squared_norms
 from .compute.kernel_numpy import NumpyKernel
 from .compute.rows import ArrayRows, Rows, select_rows, stack_rows
-from .compute.workers import Threads, Workers
+from .compute.workers import Threads
 from .decision import Combination, Decision, WeightedSum
 from .preaggregation import NearestNeighbourMixing
 from .protocols import Rule, is_distance_rule, is_group_rule, is_sample_rule, replace_f, require_count, require_positive
@@ -188,7 +188,7 @@ class Aggregator:
         refused: Mapping[int, str] = MappingProxyType({}),
         discounts_N: npt.ArrayLike = 1.0,
         seed: int = 0,
-        workers: Workers | None = None,
+        workers: Threads | None = None,
         groups: Sequence[int] = (),
         scores_N: npt.ArrayLike = 0.0,
     ) -> Decision:
@@ -302,7 +302,7 @@ class Aggregator:
             cliques=decision.cliques,
         )
 
-    def _apply_norm_bounds(self, rows: Rows, workers: Workers) -> tuple[npt.NDArray[np.float64], dict[int, str]]:
+    def _apply_norm_bounds(self, rows: Rows, workers: Threads) -> tuple[npt.NDArray[np.float64], dict[int, str]]:
         """Return each update's clipping factor, and the reasons for removing non-finite or oversized updates."""
         factors_N = np.ones(rows.num_rows)
         if self.clip_norm is None and self.reject_norm is None:

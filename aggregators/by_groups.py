@@ -14,7 +14,7 @@ import numpy.typing as npt
 from ..errors import InvalidUpdate
 from .compute.engine import squared_distances, squared_norms
 from .compute.rows import Rows, ScaledRows, select_columns, select_rows
-from .compute.workers import Workers
+from .compute.workers import Threads
 from .decision import Decision, GroupedSum
 from .geometry import Geometry, GroupGeometry, cosines
 from .protocols import GroupRule
@@ -29,7 +29,7 @@ def decide_by_groups(
     inputs: RuleInput,
     sizes: Sequence[int],
     scores_N: npt.NDArray[np.float64],
-    workers: Workers,
+    workers: Threads,
 ) -> Decision:
     """Run the rule on the valid updates of ``inputs``, and return a decision over all ``rows``.
 
@@ -54,7 +54,7 @@ def decide_by_groups(
     return Decision(GroupedSum(weights_N, factors_GN, tuple(sizes)), selected, scores_N)
 
 
-def _measure(rows: Rows, workers: Workers) -> tuple[npt.NDArray[np.float64], npt.NDArray[np.float64]]:
+def _measure(rows: Rows, workers: Threads) -> tuple[npt.NDArray[np.float64], npt.NDArray[np.float64]]:
     """Return the norms and cosines of finite rows. They are normalised first, or a huge one could hide its angles."""
     norms_K = np.sqrt(squared_norms(rows, workers=workers))
     if np.isinf(norms_K).any():

@@ -16,7 +16,7 @@ import numpy.typing as npt
 from ..errors import InvalidUpdate, TooFewExamples
 from .compute.engine import find_non_finite_rows, gather_columns, squared_distances
 from .compute.rows import Rows, ScaledRows, select_rows, stack_rows
-from .compute.workers import Workers
+from .compute.workers import Threads
 from .decision import Combination, Coordinatewise, Decision, WeightedSum
 from .geometry import Geometry, multiply_matrices
 from .preaggregation import Bucketing, NearestNeighbourMixing, mix_geometry
@@ -68,11 +68,11 @@ class RuleInput:
             return RuleInput(updates, indices, factors_K, rows.num_rows, 0)
         return RuleInput(stack_rows(updates, reference), indices, factors_K, rows.num_rows, reference.num_rows)
 
-    def compute_geometry(self, workers: Workers) -> RuleInput:
+    def compute_geometry(self, workers: Threads) -> RuleInput:
         """Return a copy with the pairwise distances."""
         return replace(self, geometry=Geometry(squared_distances(self.rows, workers=workers), self.num_references))
 
-    def sample_geometries(self, rule: SampleRule, seed: int, workers: Workers) -> RuleInput:
+    def sample_geometries(self, rule: SampleRule, seed: int, workers: Threads) -> RuleInput:
         """Return a copy with the distances within each of the rule's coordinate samples."""
         num_columns, generator = self.rows.num_columns, np.random.default_rng(seed)
         if rule.coordinates >= num_columns:
@@ -85,7 +85,7 @@ class RuleInput:
             samples.append(Geometry(squared_distances(sample, workers=workers), self.num_references))
         return replace(self, samples=tuple(samples))
 
-    def find_non_finite(self, workers: Workers) -> tuple[int, ...]:
+    def find_non_finite(self, workers: Threads) -> tuple[int, ...]:
         """Return the positions of updates with NaN or infinity, scanning only rows whose norm is not finite.
 
         Raises:

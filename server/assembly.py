@@ -5,6 +5,7 @@ from __future__ import annotations
 from functools import partial
 
 from .. import __version__
+from ..aggregators.compute.workers import Threads
 from ..core import extensions
 from ..core.clock import Clock
 from ..core.files import private_folder
@@ -14,7 +15,6 @@ from .collection import Collector
 from .config import ServerConfig, ServerHome
 from .federation import Federation
 from .hosting.attestation_record import record_attestation_settings
-from .model_update.combine import make_workers
 from .monitoring.activity.recorder import ActivityRecorder
 from .monitoring.events import EventFeed
 from .monitoring.metrics import new_metrics
@@ -89,7 +89,7 @@ def build_federation(
         feed=EventFeed(clock, store.after_flush),
         metrics=metrics,
         activity=ActivityRecorder(store, clock),
-        workers=make_workers(config.aggregation, files),
+        workers=Threads(config.aggregation.threads),
     )
     record_attestation_settings(store, config.attestation, clock.now())
     if config.attestation is not None and config.attestation.required:

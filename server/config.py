@@ -64,15 +64,12 @@ class Aggregation(Settings):
     """Compute resources for aggregation.
 
     Attributes:
-        engine: "threads" aggregates in the server process. "ray" uses a Ray cluster, which needs no shared file
-            system. Both produce bit-identical models.
         threads: Number of threads. If unset, one per core, up to eight.
-        ray_address: Cluster address for ``ray.init``. If unset, Ray uses ``RAY_ADDRESS`` or starts a local cluster.
     """
 
-    engine: Literal["threads", "ray"] = "threads"
     threads: PositiveInt | None = None
-    ray_address: str | None = None
+
+    retired_keys: ClassVar[dict[str, Retired]] = dict.fromkeys(("engine", "ray_address"), Retired())
 
 
 class AttestationSettings(Settings):

@@ -11,7 +11,7 @@ from functools import lru_cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from ..aggregators.compute.workers import Threads, Workers
+from ..aggregators.compute.workers import Threads
 from ..core import extensions
 from ..core.clock import Clock
 from ..errors import NotFound
@@ -105,7 +105,7 @@ class Federation:
     split_relay: extensions.split_learning.SplitRelay | None = None
     query_runner: extensions.analytics.QueryRunner | None = None
     attestation: extensions.attestation.AttestationGate | None = None
-    workers: Workers = field(default_factory=Threads)
+    workers: Threads = field(default_factory=Threads)
     hold: Callable[[str, str], None] = field(default=_ignore_hold)
     prefers_best: Callable[[str], bool] = field(default=lambda _run: False)
     held: dict[str, str] = field(default_factory=dict)

@@ -1,1 +1,1 @@
-"""Block-wise numerical kernels for aggregation, and the threads or Ray workers that run them."""
+"""Block-wise numerical kernels for aggregation, and the threads that run them."""

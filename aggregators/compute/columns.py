@@ -14,10 +14,7 @@ from .rows import FLOAT_BYTES
 
 @dataclass(frozen=True, slots=True)
 class FileColumns:
-    """Little-endian float32 values from ``offset_bytes`` on, with ``width`` adjacent values for each column.
-
-    A block function that reads files only through this class and the row stores can run on another machine.
-    """
+    """Little-endian float32 values from ``offset_bytes`` on, with ``width`` adjacent values for each column."""
 
     path: Path
     offset_bytes: int

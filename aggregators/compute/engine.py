@@ -27,7 +27,7 @@ from .kernel_compiled import best_kernel
 from .mixing import Mixing, plan_mixing
 from .rows import FLOAT_BYTES, ArrayRows, Block, Rows, needs_scratch, select_rows
 from .sorting_network import Network, middle_network, sorting_network
-from .workers import Span, Threads, Workers
+from .workers import Span, Threads
 
 # Large blocks amortise calls and memory mappings. Distances are summed by chunk, so sizes are multiples of a chunk.
 MAX_BLOCK_COLUMNS = 1 << 17
@@ -49,7 +49,7 @@ def block_columns(num_rows: int) -> int:
 
 
 def squared_distances(
-    rows: Rows, *, block: int | None = None, workers: Workers | None = None, kernel: Kernel | None = None
+    rows: Rows, *, block: int | None = None, workers: Threads | None = None, kernel: Kernel | None = None
 ) -> npt.NDArray[np.float64]:
     """Compute the P x P squared distances between the rows and the origin.
 
@@ -82,7 +82,7 @@ def combine(
     combination: Combination,
     *,
     block: int | None = None,
-    workers: Workers | None = None,
+    workers: Threads | None = None,
     kernel: Kernel | None = None,
 ) -> Iterator[tuple[int, Row]]:
     """Yield the aggregate block by block, in order, as (first column, float32 values).
@@ -104,7 +104,7 @@ def combine_then(
     combination: Combination,
     *,
     block: int | None = None,
-    workers: Workers | None = None,
+    workers: Threads | None = None,
     kernel: Kernel | None = None,
 ) -> Iterator[T]:
     """Run ``combine`` and apply ``then`` to each block on the worker that computed it."""
@@ -128,7 +128,7 @@ def _combine_blocks(
     combination: Combination,
     out_D: npt.NDArray[Any] | None,
     block: int | None,
-    workers: Workers | None,
+    workers: Threads | None,
     kernel: Kernel | None,
 ) -> Iterator[T]:
     used, work = _plan_operation(rows, combination)
@@ -138,7 +138,7 @@ def _combine_blocks(
 
 
 def squared_norms(
-    rows: Rows, *, workers: Workers | None = None, kernel: Kernel | None = None
+    rows: Rows, *, workers: Threads | None = None, kernel: Kernel | None = None
 ) -> npt.NDArray[np.float64]:
     """Compute the squared L2 norm of each row in one pass."""
     columns = block_columns(rows.num_rows)
@@ -164,7 +164,7 @@ def gather_columns(rows: Rows, columns_S: npt.NDArray[np.int64]) -> ArrayRows:
 
 
 def find_non_finite_rows(
-    rows: Rows, *, workers: Workers | None = None, kernel: Kernel | None = None
+    rows: Rows, *, workers: Threads | None = None, kernel: Kernel | None = None
 ) -> tuple[int, ...]:
     """Return the indices of the rows that contain NaN or infinity, in ascending order."""
     columns = block_columns(rows.num_rows)

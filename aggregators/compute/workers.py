@@ -1,4 +1,4 @@
-"""Worker pools that compute blocks of columns in parallel."""
+"""The thread pool that computes blocks of columns in parallel."""
 
 from __future__ import annotations
 
@@ -7,21 +7,13 @@ from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass
-from typing import Protocol, TypeAlias, TypeVar
+from typing import TypeAlias, TypeVar
 
 MAX_THREADS = 8
 
 # Half-open range of columns: (start, stop).
 Span: TypeAlias = tuple[int, int]
 T = TypeVar("T")
-
-
-class Workers(Protocol):
-    """Worker pool that may compute independent blocks in any order and on any machine."""
-
-    def map(self, function: Callable[[Span], T], spans: Sequence[Span]) -> Iterator[T]:
-        """Yield ``function(span)`` for each span, in order, with a bounded number in flight."""
-        ...
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,7 +27,7 @@ class Threads:
     num_threads: int | None = None
 
     def map(self, function: Callable[[Span], T], spans: Sequence[Span]) -> Iterator[T]:
-        """See ``Workers.map``. With one thread or one span, the calling thread does the work."""
+        """Yield ``function(span)`` for each span, in order. With one thread or span, the caller does the work."""
         num_threads = min(self.num_threads or min(os.cpu_count() or 1, MAX_THREADS), len(spans))
         if num_threads < 2:
             yield from map(function, spans)

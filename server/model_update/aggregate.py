@@ -13,7 +13,7 @@ import numpy as np
 import numpy.typing as npt
 
 from ...aggregators.compute.rows import Rows
-from ...aggregators.compute.workers import Workers
+from ...aggregators.compute.workers import Threads
 from ...aggregators.decision import Combination
 from ...algorithms.interface.server_round import Trend
 from ...models.layout import Layout
@@ -48,7 +48,7 @@ class StepContext:
     aggregator_state: Path | None
     central_dp: CentralDpRound | None
     scratch: Callable[[str], Path]
-    workers: Workers | None
+    workers: Threads | None
     scores: Mapping[str, float] = field(default_factory=dict)
     structure: str = ""
     whole_layout: Layout | None = None

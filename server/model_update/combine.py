@@ -17,17 +17,14 @@ import numpy.typing as npt
 from ...aggregators.buffers import merge_counters, normalise_combination
 from ...aggregators.compute.columns import FileColumns
 from ...aggregators.compute.engine import block_columns, combine, combine_then
-from ...aggregators.compute.ray_workers import RayWorkers
 from ...aggregators.compute.rows import ArrayRows, MappedRows, Rows, Window, stack_rows
-from ...aggregators.compute.workers import Threads, Workers
+from ...aggregators.compute.workers import Threads
 from ...aggregators.decision import Combination, WeightedSum
 from ...core.files import read_exactly
 from ...errors import RoundFailed
 from ...models.layout import Layout, Role, first_not_finite
 from ...models.modelfile import ModelFile
-from ..config import Aggregation
 from ..storage.blobs import WrittenFile, hashed_file
-from ..storage.objects.files import StateFiles
 from ..storage.records import NoisedRelease, Notice
 from .aggregator_state import LAST_AGGREGATE, rows_header
 from .optimizer_state import FreshState, StoredState, interleave_states, state_header
@@ -69,13 +66,6 @@ class AlgorithmResult:
 ServerHalf = Callable[[Block, Block], AlgorithmResult]  # takes the aggregated update and the mean of the extras
 
 
-def make_workers(config: Aggregation, files: StateFiles | None = None) -> Workers:
-    """Create the thread or Ray workers that the server's configuration selects."""
-    if config.engine == "ray":
-        return RayWorkers(config.ray_address, files.link if files else None)
-    return Threads(config.threads)
-
-
 def map_trainable_rows(updates: Sequence[UpdateFile], layout: Layout | None = None) -> MappedRows:
     """Map the trainable part of each update as a row. ``layout`` is required if there are no updates."""
     columns = (layout or updates[0].layout).num_trainable
@@ -98,7 +88,7 @@ def step_model(
     noise: Callable[[int, Block], Block] | None = None,
     server_half: ServerHalf | None = None,
     block: int | None = None,
-    workers: Workers | None = None,
+    workers: Threads | None = None,
 ) -> StepFiles:
     """Write the next model to a new file. Call ``advance_model``, which derives these arguments from the plan.
 
@@ -193,7 +183,7 @@ def _step_trainable(
     before: FreshState | StoredState,
     noise: Callable[[int, Block], Block] | None,
     columns: int,
-    workers: Workers,
+    workers: Threads,
 ) -> Iterator[_Block]:
     layout, params = model.layout, FileColumns(model.path, model.window(Role.TRAINABLE)[0])
 
@@ -210,14 +200,14 @@ def _step_trainable(
     return combine_then(step, rows, combination, block=columns, workers=workers)
 
 
-def _collect(rows: Rows, combination: Combination, columns: int, workers: Workers) -> Block:
+def _collect(rows: Rows, combination: Combination, columns: int, workers: Threads) -> Block:
     vector = np.empty(rows.num_columns, np.float32)
     for start, block_C in combine(rows, combination, block=columns, workers=workers):
         vector[start : start + block_C.size] = block_C
     return vector
 
 
-def _combine_extras(updates: Sequence[UpdateFile], combination: Combination, columns: int, workers: Workers) -> Block:
+def _combine_extras(updates: Sequence[UpdateFile], combination: Combination, columns: int, workers: Threads) -> Block:
     num_extras, mean = updates[0].layout.num_extras, normalise_combination(combination, len(updates))
     if mean is None or not num_extras:
         return np.zeros(num_extras, np.float32)
@@ -230,7 +220,7 @@ def _combine_buffers(
     updates: Sequence[UpdateFile],
     combination: Combination | None,
     columns: int,
-    workers: Workers,
+    workers: Threads,
 ) -> Iterator[Block]:
     layout = model.layout
     mean = combination and normalise_combination(combination, len(updates))

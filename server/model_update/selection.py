@@ -14,7 +14,7 @@ from types import MappingProxyType
 
 from ...aggregators.aggregator import Aggregator
 from ...aggregators.compute.rows import Rows
-from ...aggregators.compute.workers import Workers
+from ...aggregators.compute.workers import Threads
 from ...aggregators.decision import Decision
 from ..storage.blobs import WrittenFile
 from ..storage.records import UpdateScore
@@ -80,7 +80,7 @@ def apply_rule(
     num_examples: Sequence[int],
     num_refused: int,
     seed: int,
-    workers: Workers | None = None,
+    workers: Threads | None = None,
     *,
     discounts: Mapping[str, float] | None = None,
     groups: Sequence[int] = (),

@@ -3,15 +3,12 @@
 import os
 import re
 import subprocess
-import sys
 import tempfile
 from itertools import pairwise
 from pathlib import Path
-from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
-from foedus.aggregators.compute.ray_workers import RayWorkers
 from foedus.core.ray_start import quiet_ray_start
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -26,7 +23,6 @@ SAFE_STARTS = {
     "examples/flower/README.md": 2,  # the app calls guard_ray_start
     "tests/simulations/flower/test_app.py": 2,  # the same app
     "tests/simulations/flower/test_ray_guard.py": 1,  # ray.init is a stub
-    "tests/support/ray_cluster.py": 1,  # connects to a guarded head
 }
 
 
@@ -47,16 +43,6 @@ def test_child_finds_the_cluster_file_and_the_users_files(home):
         assert subprocess.check_output(["sh", "-c", script], text=True).split() == ["{}", "mine", "0"]
     assert os.environ["HOME"] == str(home)
     assert [path.name for path in home.iterdir()] == ["token"]
-
-
-def test_aggregation_starts_ray_in_that_environment(monkeypatch):
-    def init(*_, **__):
-        raise LookupError((Path.home() / "ray_bootstrap_config.yaml").exists())
-
-    errors = SimpleNamespace(RayTaskError=KeyError, RayError=KeyError)
-    monkeypatch.setitem(sys.modules, "ray", SimpleNamespace(is_initialized=bool, init=init, exceptions=errors))
-    with pytest.raises(LookupError, match="True"):
-        list(RayWorkers().map(len, [(0, 1)]))
 
 
 def test_installed_ray_skips_the_metadata_requests(monkeypatch):

@@ -68,7 +68,7 @@ class Gateway(ThreadingHTTPServer):
 
 
 class GoogleGateway(Gateway):
-    """Accepts the tokens of the latest key in ``key_file``, and any signed URL."""
+    """Accepts the tokens of the latest key in ``key_file``."""
 
     def __init__(self, seaweedfs, key_file):
         super().__init__(seaweedfs, lambda request: self.authenticate(request) or self.refuse_missing(request))
@@ -83,8 +83,6 @@ class GoogleGateway(Gateway):
         return f"gs://{prefix}?endpoint={self.endpoint}&key_file={self.key_file}"
 
     def authenticate(self, request):
-        if request.method == "GET" and "X-Goog-Signature" in request.query:
-            return None
         signed, _, signature = request.headers.get("Authorization", "").removeprefix("Bearer ").rpartition(".")
         try:
             signature = base64.urlsafe_b64decode(f"{signature}==")

@@ -7,7 +7,10 @@ import pytest
 from release import LATEST
 
 # The names of each kind that were removed since the release. The changelog lists those that users saw.
-REMOVED = {"metric": "foedus_example_group{} foedus_split_watchers{}"}  # private context variables, which look alike
+REMOVED = {
+    "event": "worker_read_failed",
+    "metric": "foedus_example_group{} foedus_split_watchers{}",  # private context variables, which look alike
+}
 
 
 @pytest.fixture(scope="module")

@@ -11,7 +11,6 @@ import secrets
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
-from datetime import timedelta
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -29,7 +28,6 @@ PARTS_IN_FLIGHT = 2
 CHUNK_BYTES = 1 << 20
 SILENCE_SECONDS = 30  # a request fails after this long without an answer
 MAX_PATIENCE = 5
-LINK_SECONDS = 3600
 REPAIR_HINT = "restore the object from the bucket's versions or a backup"
 WRITING = "writing"
 # Codes of HTTP 400 that a slow or broken transfer causes.
@@ -156,13 +154,6 @@ class ObjectClient:
         """Download an object to ``path``, atomically and durably, or raise Corrupt if it is missing or damaged."""
         with atomic_write(path) as file:
             file.writelines(self.stream(stored))
-
-    def presign(self, keys: Sequence[str]) -> Sequence[str]:
-        """Return a URL for each key by which anyone can read its object, or a range of it, for ``LINK_SECONDS``."""
-        from obstore import sign
-
-        with self._translate_errors("signing a URL of"):
-            return sign(self._get_store(), "GET", keys, timedelta(seconds=LINK_SECONDS))
 
     def list(self, folder: str = "") -> dict[str, int]:
         """Return the size of each object whose key begins with ``folder/``, by key."""

@@ -8,7 +8,6 @@ from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Set
 from contextlib import asynccontextmanager, contextmanager, suppress
 from pathlib import Path
 
-from ....aggregators.compute.object_ranges import ObjectLink
 from ....core.clock import Clock
 from ....core.files import sha256_file
 from ....errors import Corrupt
@@ -87,10 +86,6 @@ class StateFiles:
     def keep_cached(self, paths: Iterable[Path]) -> Iterator[None]:
         """Protect local copies from eviction during the block."""
         yield
-
-    def link(self, paths: Iterable[Path]) -> dict[Path, ObjectLink]:
-        """Return temporary read access to those files that another machine can fetch. Any thread may call this."""
-        return {}
 
     def describe_outage(self) -> str:
         """Return why the server is waiting for the object store, or ""."""

@@ -29,11 +29,10 @@ from pathlib import Path
 from queue import Empty, SimpleQueue
 from typing import Any, TypeVar
 
-from ....aggregators.compute.object_ranges import ObjectLink
 from ....core.clock import Clock
 from ....core.files import private_folder, storage_errors
 from ....core.logs import log_event
-from ....errors import ConfigError, Corrupt, StorageUnavailable
+from ....errors import Corrupt, StorageUnavailable
 from .bulk import BLOBS
 from .catalog import Catalog, Entry, InlineFile
 from .client import ObjectClient, StoredObject
@@ -152,17 +151,6 @@ class MirroredFiles(StateFiles):
         finally:
             self._users -= used
             self._last_used |= dict.fromkeys(filter(self.holds, used), time.monotonic())
-
-    def link(self, paths: Iterable[Path]) -> dict[Path, ObjectLink]:
-        client, found = self.client, {path: self.find(path) for path in paths}
-        keys = {path: stored.key for path, stored in found.items() if stored and stored.key not in self._lost}
-        with suppress(StorageUnavailable, ConfigError):  # instance credentials may be out of reach
-            if keys and self.retrier.outage is None:
-                urls = zip(keys.items(), client.presign(list(keys.values())), strict=True)
-                return {
-                    path: ObjectLink(client.describe(key), url, client.location.ca_pem) for (path, key), url in urls
-                }
-        return {}
 
     def describe_outage(self) -> str:
         outage = self.retrier.outage  # the metrics thread reads it too

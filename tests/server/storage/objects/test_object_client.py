@@ -11,7 +11,6 @@ from contextlib import ExitStack, closing, suppress
 from dataclasses import replace
 
 import pytest
-from foedus.aggregators.compute.object_ranges import ObjectLink, ObjectRange, ReadFailure, read_ranges
 from foedus.errors import ConfigError, Corrupt, NotFound, StorageUnavailable
 from foedus.privacy.pki.certificates import issue, new_authority, new_key_pem, new_request
 from foedus.privacy.pki.identity import Identity
@@ -34,11 +33,6 @@ def put(client, folder, content):
     return client.put("a/b", folder / "in")
 
 
-def read_range(client, key, offset, expected):
-    link = ObjectLink(key, client.presign([key])[0], client.location.ca_pem)
-    return read_ranges([ObjectRange(link, offset, len(expected), hashlib.sha256(expected).digest())])
-
-
 @pytest.mark.parametrize("size", [0, 5, PART_BYTES, 2 * PART_BYTES + 3])
 def test_file_round_trip(client, tmp_path, size):
     content = os.urandom(size)
@@ -46,9 +40,6 @@ def test_file_round_trip(client, tmp_path, size):
     assert (stored.num_bytes, stored.sha256) == (size, hashlib.sha256(content).hexdigest())
     client.get(stored, tmp_path / "out")
     assert (tmp_path / "out").read_bytes() == content
-    if size:
-        part = content[size // 2 :][: size // 3]
-        assert read_range(client, "a/b", size // 2, part) == [part]
     assert client.list("a") == {"a/b": size}
     client.delete(["a/b", "a/never-written"])
     assert client.list() == {}
@@ -63,10 +54,8 @@ def test_damaged_or_missing_object_is_named_and_leaves_no_file(client, tmp_path,
     assert list(tmp_path.iterdir()) == [tmp_path / "in"]
 
 
-def test_short_range_and_wrong_digest_are_errors(client, tmp_path):
+def test_wrong_digest_and_missing_key_are_errors(client, tmp_path):
     put(client, tmp_path, b"model")
-    for offset in (3, 9):
-        assert isinstance(read_range(client, "a/b", offset, b"else"), ReadFailure)
     with pytest.raises(Corrupt, match="is damaged"):
         client.put("c", tmp_path / "in", "0" * 64)
     with pytest.raises(NotFound):
@@ -133,8 +122,7 @@ async def test_private_ca_is_trusted_only_if_named(seaweedfs, storage_url, tmp_p
             await asyncio.to_thread(ObjectClient.from_url(url).check)
         trusting = ObjectClient.from_url(f"{url}&ca_file={tmp_path / 'ca.pem'}")
         await asyncio.to_thread(trusting.put_bytes, "a", b"model")
-        assert await asyncio.to_thread(read_range, trusting, "a", 1, b"ode") == [b"ode"]
-        assert isinstance(await asyncio.to_thread(read_range, ObjectClient.from_url(url), "a", 1, b"ode"), ReadFailure)
+        assert await asyncio.to_thread(trusting.get_bytes, "a") == b"model"
         for writer in writers:
             writer.transport.abort()
         await asyncio.sleep(0)

@@ -1,14 +1,12 @@
 """Strict S3 buckets and Google Cloud Storage, as proxies in front of SeaweedFS, and Azure Blob Storage on Azurite."""
 
 import base64
-import hashlib
 import os
 import re
 import traceback
 from urllib.parse import quote
 
 import pytest
-from foedus.aggregators.compute.object_ranges import ObjectLink, ObjectRange, read_ranges
 from foedus.core.clock import SystemClock
 from foedus.errors import ConfigError, NotFound, StorageUnavailable
 from foedus.server.commands.init import initialise
@@ -59,11 +57,6 @@ def test_file_round_trip(service, tmp_path, size):
     assert client.list("a") == client.list() == {"a/b": size}
     with pytest.raises(NotFound):
         client.get_bytes("a/c")
-    (url,) = client.presign(["a/b"])
-    assert url.startswith(f"{service.endpoint}/")
-    if part := content[size // 2 :][: size // 3]:
-        wanted = ObjectRange(ObjectLink("a/b", url), size // 2, len(part), hashlib.sha256(part).digest())
-        assert read_ranges([wanted]) == [part]
 
 
 def test_missing_objects_do_not_keep_others_from_being_deleted(service):
