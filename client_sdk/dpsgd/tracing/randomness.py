@@ -138,6 +138,10 @@ class ExampleRandomness(TorchFunctionMode):
         """Draw like ``torch.bernoulli``."""
         return (self._draw_uniform(input) < (input if p is None else p)).to(input.dtype)
 
+    def permute(self, n: int, *, dtype: torch.dtype = torch.int64, **options: Any) -> Tensor:
+        """Draw like ``torch.randperm``."""
+        return self._draw_integers((n,), torch.empty(0, **options).device, torch.int64).argsort().to(dtype)
+
     def attend(
         self,
         query: Tensor,
@@ -204,6 +208,7 @@ _REPLACEMENTS: dict[Any, Callable[..., Any]] = {
     Tensor.bernoulli: _Mode.bernoulli,
     torch.bernoulli: _Mode.bernoulli,
     Tensor.bernoulli_: lambda mode, input, p=0.5: input.copy_(mode.bernoulli(input, p)),
+    torch.randperm: _Mode.permute,
     torch.rand: lambda mode, *args, **kwargs: mode.uniform(torch.empty(*args, **kwargs)),
     torch.randn: lambda mode, *args, **kwargs: mode.normal(torch.empty(*args, **kwargs)),
     torch.rand_like: lambda mode, *args, **kwargs: mode.uniform(torch.empty_like(*args, **kwargs)),

@@ -146,6 +146,7 @@ MAPPED = {
     "caught error": (catch_everything, 4),
     "dropout": (with_hidden(lambda _, h: F.dropout1d(F.dropout(h, inplace=True))), 1),
     "noise": (with_hidden(lambda _, h: torch.distributions.Normal(h, 1).rsample() + torch.randn_like(h)), 1),
+    "permutation": (with_hidden(lambda _, h: h[torch.randperm(len(h))][..., torch.randperm(4)]), 1),
     "random branch": (with_hidden(lambda _, h: F.dropout(h) if torch.rand([]) < 0.5 else -h), 3),
 }
 FAILING = {
@@ -163,7 +164,7 @@ FAILING = {
 LOOPED = {
     "random": (with_hidden(lambda _, h: h * random.random()), "random"),
     "numpy": (with_hidden(lambda _, h: h * np.random.rand()), "numpy.random"),
-    "permutation": (with_hidden(lambda _, h: h[..., torch.randperm(4)]), "randperm"),
+    "poisson": (with_hidden(lambda _, h: h * torch.poisson(torch.ones(4))), "poisson"),
     "buffer": (with_hidden(lambda m, h: h + m.mean.add_(h.detach()[0, 0])), "buffer"),
     "statistics": (with_hidden(update_statistics), "statistics"),
     "logging": (with_term(lambda out, _: 0 * out.sum().item()), "item()"),
