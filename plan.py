@@ -621,7 +621,7 @@ class SecureAggregation(_AdaptiveSettings):
 
 
 _TrainingKey = Literal["steps", "batch_size", "learning_rate", "clip_norm"]
-TunedKey = Literal[_TrainingKey, "rounds", "evaluation", "distance", "proximal_scale"]
+TunedKey = Literal[_TrainingKey, "rounds", "evaluation", "distance", "proximal_scale", "scales"]
 
 
 class HeadSchedule(Settings):
@@ -672,8 +672,9 @@ class ExamplePrivacy(_Privacy):
             that the plan sets. The first round then only estimates statistics, within the same ε. With
             ``target_epsilon``, the default is "auto" unless the plan sets both ``unit`` and the length of training.
         tuned: For "auto": the keys that are still to be chosen. Defaults to those that the plan does not set.
-            Submission adds "distance" if the server is to choose how far all sites move in a round, and
-            "proximal_scale" if FedProx's μ is relative to the automatic learning rates.
+            Submission adds "distance" if the server is to choose how far all sites move in a round,
+            "proximal_scale" if FedProx's μ is relative to the automatic learning rates, and "scales" if round 1 may
+            measure the scales of the inputs and the targets.
         layers: For "auto": what trains in a model that freezes nothing. "auto" trains only the head of a large and
             deep network if the noise would drown the other layers. "all" and "head" make the choice themselves.
         head_schedule: Submission adds it if the run may train only the head.
@@ -1334,6 +1335,7 @@ class Plan(_AdaptiveSettings):
         is_default["rounds"] = self.rounds == AUTO_ROUNDS
         is_default["evaluation"] = is_default["rounds"] and self.evaluation.every == spread_evaluations(AUTO_ROUNDS)
         is_default["distance"] = True
+        is_default["scales"] = is_default["clip_norm"] and is_default["learning_rate"]
         is_default["proximal_scale"] = is_default["learning_rate"] and training.proximal_mu > 0
         tuned = tuple(key for key in get_args(TunedKey) if key in privacy.tuned and is_default[key])
         object.__setattr__(self, "privacy", privacy.model_copy(update={"tuned": tuned}))

@@ -13,14 +13,15 @@ from ..plan import AlgorithmPlan
 from .interface import Extra, Tensors, Vector
 from .registry import algorithm_for
 from .scaling.measuring_round import declare_histograms
+from .tuning.run_structure import bind_structure
 
 HEADER_BYTES = 1024  # upper bound on the safetensors header, per vector
 
 
-def list_uploads(plan: AlgorithmPlan | None, layout: Layout) -> tuple[Extra, ...]:
-    """Return the vectors that a site sends with its update."""
+def list_uploads(plan: AlgorithmPlan | None, layout: Layout, round: int = 0) -> tuple[Extra, ...]:
+    """Return the vectors that a site sends with its update, in this round or else in those after the first."""
     own = () if plan is None else algorithm_for(plan).uploads(layout)
-    return (*own, *declare_histograms(layout))
+    return (*own, *declare_histograms(bind_structure(layout, plan), round))
 
 
 def list_downloads(plan: AlgorithmPlan | None, layout: Layout) -> tuple[Extra, ...]:
@@ -28,9 +29,9 @@ def list_downloads(plan: AlgorithmPlan | None, layout: Layout) -> tuple[Extra, .
     return () if plan is None else algorithm_for(plan).downloads(layout)
 
 
-def build_update_layout(plan: AlgorithmPlan | None, layout: Layout) -> Layout:
+def build_update_layout(plan: AlgorithmPlan | None, layout: Layout, round: int = 0) -> Layout:
     """Return the layout of an update file, given that of the model."""
-    return add_extras(layout, {extra.name: extra.size for extra in list_uploads(plan, layout)})
+    return add_extras(layout, {extra.name: extra.size for extra in list_uploads(plan, layout, round)})
 
 
 def bound_broadcast_bytes(plan: AlgorithmPlan | None, layout: Layout) -> int:

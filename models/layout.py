@@ -97,7 +97,7 @@ class Layout:
             if tensor.name in seen:
                 raise ConfigError(f"the tensor name {tensor.name!r} occurs twice in the model")
             seen.add(tensor.name)
-        if sum(tensor.size for tensor in self.tensors) > MAX_VALUES:
+        if self.num_values > MAX_VALUES:
             raise ConfigError(f"the model has more than {MAX_VALUES} values")
         if not self.num_trainable:
             raise ConfigError("the model has no trainable tensor", hint="mark at least one as trainable")
@@ -124,6 +124,11 @@ class Layout:
     def num_trainable(self) -> int:
         """Number of trainable values, D."""
         return self.count(Role.TRAINABLE)
+
+    @property
+    def num_values(self) -> int:
+        """Number of values in all tensors."""
+        return sum(tensor.size for tensor in self.tensors)
 
     @cached_property
     def num_buffers(self) -> int:

@@ -16,7 +16,12 @@ _PADDING = r",pad=([0-9]{1,6}):([0-9]{1,9})"
 # A head that is a convolution or has no bias.
 OTHER_HEAD = re.compile(r",last=([0-9]{0,6})")
 _LAYERS = r"head=([0-9]{0,6}),first=([0-9]{0,6})(,lora)?"
-ENCODING = f"{_LAYERS}(?:{OTHER_HEAD.pattern})?(?:{_PADDING}){{0,{MAX_PADDING_ROWS}}}"
+# Suffixes: round 1 measures the inputs of the first layer or the targets; a head without a bias has a log loss.
+INPUTS, TARGETS, LOG_LOSS = ",inputs", ",targets", ",log-loss"
+_SUFFIXES = f"(?:{INPUTS})?(?:{TARGETS})?(?:{LOG_LOSS})?"
+ENCODING = f"{_LAYERS}(?:{OTHER_HEAD.pattern})?(?:{_PADDING}){{0,{MAX_PADDING_ROWS}}}{_SUFFIXES}"
+MAX_SCALED_INPUTS, MAX_SCALED_TARGETS = 256, 32
+MAX_SCALED_VALUES = 1 << 27  # of a model, which a cluster must also run in one process
 UNCLEAR = "head=,first="
 DEBIASED = ",debiased"  # the suffix with which the server selects debiased clipping
 SMALL_NETWORK_VALUES = 50_000
@@ -51,6 +56,9 @@ class Structure:
         is_debiased: Whether the run removes the bias of clipping, which needs a head with a bias.
         is_small_network: Whether such a run trains all of a small network that predicts one outcome.
         num_outputs: The number of the head's outputs in such a run.
+        scaled: The first layer, or a head without one, if round 1 measures the scale of its inputs.
+        num_targets: The number of the head's outputs, if round 1 measures the scale of their targets.
+        infers_error: Whether a run that removes the bias of clipping reads the error from a log loss instead.
     """
 
     head: Layer | None
@@ -62,6 +70,14 @@ class Structure:
     is_debiased: bool = False
     is_small_network: bool = False
     num_outputs: int = 0
+    scaled: Layer | None = None
+    num_targets: int = 0
+    infers_error: bool = False
+
+    @property
+    def num_measured(self) -> int:
+        """The number of inputs and targets whose scale round 1 measures."""
+        return (self.scaled.width if self.scaled else 0) + self.num_targets
 
     @property
     def layers(self) -> tuple[Layer, ...]:
@@ -106,9 +122,18 @@ def find_structure(layout: Layout) -> Structure:
         first = next(iter(layers.values()), None)
     body = tuple(name for name in tensors if head is None or name not in (head.weight, head.bias))
     structure = Structure(head, body, first, bool(layout.of(Role.FROZEN)), match is not None, is_lora)
-    if match is None or head is None or not head.bias or not layout.structure.endswith(DEBIASED):
+    if match is None:
         return structure
-    num_outputs = next(tensor.size for tensor in layout.tensors if tensor.name == head.bias)
+    num_outputs = next((tensor.size for tensor in layout.tensors if head and tensor.name == head.bias), 0)
+    if INPUTS in layout.structure and not structure.has_frozen_part and not layout.num_columns:
+        narrow = (layer for layer in structure.layers[:1] if layer.width <= MAX_SCALED_INPUTS)
+        structure = replace(structure, scaled=next(narrow, None))
+    if TARGETS in layout.structure and num_outputs <= MAX_SCALED_TARGETS:
+        structure = replace(structure, num_targets=num_outputs)
+    if not layout.structure.endswith(DEBIASED):
+        return structure
+    if not num_outputs:
+        return replace(structure, infers_error=LOG_LOSS in layout.structure)
     is_small = layout.num_trainable <= SMALL_NETWORK_VALUES and num_outputs <= FEW_OUTPUTS
     is_network = bool(body) and not structure.has_frozen_part
     return replace(structure, is_debiased=True, is_small_network=is_small and is_network, num_outputs=num_outputs)

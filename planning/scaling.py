@@ -1,4 +1,4 @@
-"""The plans whose first round measures the columns of a ``Standardize`` layer."""
+"""The plans whose first round measures the columns of a ``Standardize`` layer, or the model's inputs and targets."""
 
 from __future__ import annotations
 
@@ -21,9 +21,25 @@ def add_measured_columns(plan: Plan, layout: Layout) -> Plan:
     return plan.model_copy(update={"training": plan.training.model_copy(update={"measured_columns": count})})
 
 
+def add_measured_scales(plan: Plan) -> Plan:
+    """Let a newly submitted plan measure its inputs and targets, if the server can fold their scales into the model.
+
+    A gossip server has no model, and a compressed download would lose the small weights of large columns.
+    """
+    privacy = plan.example_privacy
+    if privacy is None or not (privacy.tunes("clip_norm") and privacy.tunes("learning_rate")):
+        return plan
+    if plan.gossip or plan.download_compression or any(_list_conflicts(plan, 1)):
+        return plan
+    return plan.model_copy(update={"privacy": privacy.with_tuned("scales")})
+
+
 def list_scaling_conflicts(plan: Plan) -> Iterator[Conflict]:
     """Refuse the settings under which the histograms cannot reach the server, or ε would not cover them."""
-    count = plan.training.measured_columns
+    return _list_conflicts(plan, plan.training.measured_columns)
+
+
+def _list_conflicts(plan: Plan, count: int) -> Iterator[Conflict]:
     if not count:
         return
     privacy = plan.example_privacy

@@ -5,8 +5,9 @@ from __future__ import annotations
 from ..algorithms.tuning.algorithm import choose_units
 from ..algorithms.validation import fit_algorithm
 from ..models.layout import Layout
-from ..models.structure import find_structure
+from ..models.structure import MAX_SCALED_VALUES, find_structure
 from ..plan import AGREEMENT, AUTO_ROUNDS, TUNED_STEPS, AlgorithmPlan, FedAvg, Plan, spread_evaluations, spread_steps
+from .scaling import add_measured_scales
 from .tuning import allows_unequal_steps
 
 FEWEST_ROUNDS = 6
@@ -24,13 +25,15 @@ def add_rule_rounds(plan: Plan) -> Plan:
 
 
 def add_schedule(plan: Plan) -> Plan:
-    """Give a newly submitted plan a common distance, and clipped gossip its rule."""
+    """Give a newly submitted plan a common distance and automatic scales, and clipped gossip its rule."""
     privacy = plan.example_privacy
     if privacy is None:
         return plan
     is_plain = plan.server_optimizer == FedAvg()
     if is_plain and allows_unequal_steps(plan):
         plan = plan.model_copy(update={"privacy": privacy.with_tuned("distance")})
+    if is_plain and plan.rounds >= FEWEST_ROUNDS:
+        plan = add_measured_scales(plan)
     return _add_mixing_rule(plan)
 
 
@@ -66,6 +69,8 @@ def fit_schedule_to_model(plan: Plan, layout: Layout) -> Plan:
     rounds = min(max(affordable, FEWEST_ROUNDS), AUTO_ROUNDS)
     if allows_unequal_steps(plan) and not privacy.tunes("distance"):  # local momentum needs long rounds
         rounds = FEWEST_ROUNDS
+    if privacy.tunes("scales") and (find_structure(layout).is_lora_only or layout.num_values > MAX_SCALED_VALUES):
+        plan = plan.model_copy(update={"privacy": (privacy := privacy.without_tuned("scales"))})
     # LoRA without a head needs fewer steps than there would be rounds, and momentum can ruin a pretrained model.
     if find_structure(layout).is_lora_only:
         rounds = FEWEST_ROUNDS

@@ -15,7 +15,7 @@ from ...privacy.accounting.calibration import find_noise_multiplier
 from ...privacy.accounting.pld import gaussian_shift
 from ...privacy.events import Event, PoissonSampledGaussian, self_compose
 from ...privacy.guarantee import Coverage
-from ..scaling.budget import plan_histograms
+from ..scaling.budget import MOST_AUTOMATIC_SHARE, USUAL_COLUMNS, plan_histograms
 from ..scaling.measuring_round import measures_columns
 
 
@@ -179,9 +179,11 @@ class PrivateTraining:
 
     def plan_columns(self, num_units: int) -> dict[int, PoissonSampledGaussian]:
         """Return the release of the columns' histograms, if the run has one, by round."""
-        if not self.training.measured_columns:
-            return {}
-        return {1: plan_histograms(num_units, self.training.measured_columns, self.whole_noise)}
+        if self.training.measured_columns:
+            return {1: plan_histograms(num_units, self.training.measured_columns, self.whole_noise)}
+        if self.privacy is not None and self.privacy.tunes("scales"):
+            return {1: plan_histograms(num_units, USUAL_COLUMNS, self.whole_noise, MOST_AUTOMATIC_SHARE)}
+        return {}
 
     def forecast_events(self, latest: tuple[Event, ...]) -> list[Event]:
         """Return events that cost as much as all rounds together, given those of the latest round."""

@@ -11,8 +11,13 @@ LEAST_SHARE, MOST_SHARE = 0.01, 0.2  # of the run's Gaussian budget
 NOISE_WITHOUT_DP = 0.61  # the noise multiplier of one release with ε ≤ 8 at δ = 1e-5
 _ENOUGH_PRECISION, _LEAST_PRECISION = 0.01, 0.1  # the noise in a bin, relative to a whole column
 
+# Without a ``Standardize`` layer, the number of columns is unknown at submission, and most studies need no scale.
+USUAL_COLUMNS, MOST_AUTOMATIC_SHARE = 32, 0.05
 
-def plan_histograms(num_units: int, num_columns: int, whole_noise: float | None) -> PoissonSampledGaussian:
+
+def plan_histograms(
+    num_units: int, num_columns: int, whole_noise: float | None, most_share: float = MOST_SHARE
+) -> PoissonSampledGaussian:
     """Return the release of a site's histograms. Small sites and wide tables need more of the budget.
 
     Args:
@@ -23,7 +28,7 @@ def plan_histograms(num_units: int, num_columns: int, whole_noise: float | None)
     multiplier = NOISE_WITHOUT_DP
     if whole_noise is not None:
         wanted = _ENOUGH_PRECISION * num_sampled / math.sqrt(num_columns)
-        multiplier = min(max(wanted, whole_noise / math.sqrt(MOST_SHARE)), whole_noise / math.sqrt(LEAST_SHARE))
+        multiplier = min(max(wanted, whole_noise / math.sqrt(most_share)), whole_noise / math.sqrt(LEAST_SHARE))
     return PoissonSampledGaussian(noise_multiplier=multiplier, sampling_probability=num_sampled / num_units, steps=1)
 
 

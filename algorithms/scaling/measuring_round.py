@@ -9,6 +9,7 @@ import numpy as np
 
 from ...errors import ConfigError
 from ...models.layout import Layout
+from ...models.structure import find_structure
 from ...plan import LocalTraining
 from ..interface import Extra, Vector
 from .histograms import NUM_BINS, estimate_columns
@@ -39,11 +40,12 @@ def require_expected_scale(layout: Layout, training: LocalTraining, round: int) 
     )
 
 
-def declare_histograms(layout: Layout) -> tuple[Extra, ...]:
-    """Return the vector that follows an algorithm's own extras while the model has no scale."""
-    if not layout.needs_scale:
-        return ()
-    return (Extra(HISTOGRAMS, layout.num_columns * NUM_BINS, "noisy histograms of its columns", noised=True),)
+def declare_histograms(layout: Layout, round: int) -> tuple[Extra, ...]:
+    """Return the vector that follows an algorithm's own extras: the inputs, the targets, and the layers' columns."""
+    count = layout.num_columns if layout.needs_scale else 0
+    if round == 1 and layout.structure:
+        count += find_structure(layout).num_measured
+    return (Extra(HISTOGRAMS, count * NUM_BINS, "noisy histograms of its columns", noised=True),) if count else ()
 
 
 def choose_scale(before_S: Vector, histograms_E: Vector) -> tuple[Vector, list[int]]:

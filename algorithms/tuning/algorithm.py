@@ -17,17 +17,19 @@ from ...aggregators.registry import list_rules
 from ...errors import ConfigError
 from ...models.layout import Layout, Role
 from ...models.modelfile import Model
-from ...models.structure import Layer, Structure, find_structure
+from ...models.structure import Structure, find_structure
 from ...plan import AGREEMENT, MAX_CLIP_NORM, MIN_CLIP_NORM, AlgorithmPlan, LocalTraining, Plan
 from ..interface import Algorithm, Contribution, Extra, ServerRound, SiteRound, Tensors, Vector
-from .debiasing import MAX_GROUP_CLIP_NORM, bound_step, clips_proportionally, debias
+from ..scaling.measuring_round import HISTOGRAMS
+from .debiasing import MAX_GROUP_CLIP_NORM, bound_step, clips_proportionally, cover_errors, debias
 from .direction import Tuning as Tuning
-from .direction import precondition, undo_precondition
+from .direction import apply_centres, precondition, undo_centres, undo_precondition
 from .distance import Distance, accelerate, choose_distance
 from .initial_head import choose_start, shift_bias
 from .length import GAIN_EXPONENT, MAX_DOUBLINGS, allows_momentum, decode_gain, encode_gain
 from .loss_scale import LossScale
 from .recipe import FROZEN_A_GROWTH, Body, GroupSettings, choose_settings, divide_sensitivity
+from .scaling import fold_scales
 from .statistics import Floats, Scales, count_statistics, estimate_scales, lacks_signal, list_norms
 from .warmup import count_warmup_rounds, favour_bias, fits_bias_next
 from .weight_decay import choose_decay, compute_decay
@@ -36,6 +38,7 @@ STATISTICS, NOISE, SETTINGS = "statistics", "noise", "settings"
 GAIN = "gain"  # from the task to the site's half, if the plan lets the site choose its steps
 SIZE, DISTANCE = "size", "distance"  # to the server and back, if all sites cover the same distance
 VELOCITY, DECAY = "velocity", "decay"  # in the server's state
+FIRST_NOISE = "first_noise"  # likewise, once the server has folded scales into the model and measured again
 # A robust mean has more noise than a mean, and an attacker's part of it does not average out.
 ROBUST_MEASUREMENT_NOISE, ROBUST_TRAINING_NOISE = 1.5, 1.25
 NOISE_LEVELS_PER_OCTAVE = 8
@@ -137,25 +140,28 @@ class AutoTune(Algorithm):
     def _choose_start(self, layout: Layout, weights_D: Vector, broadcast: Tensors) -> Vector:
         if self.clip_norm or self.learning_rate:  # they were chosen for the initial weights
             return weights_D
-        if SETTINGS not in broadcast:
+        if not has_settings(broadcast):
             return choose_start(layout, weights_D, None)
-        return choose_start(layout, weights_D, read_tuning(find_structure(layout), broadcast))
+        tuning = read_tuning(find_structure(layout), broadcast)
+        return weights_D if tuning.scales else choose_start(layout, weights_D, tuning)
 
     def finish(self, site: SiteRound, trained: Model) -> Contribution:
         extras: Tensors = getattr(site, "task_extras", {})  # not a member of the public protocol
         if STATISTICS not in extras:
             raise unsupported_task_error(site.task.name)
         sent, gain = self._report(site, extras)
-        if site.round == 1 or SETTINGS not in site.broadcast:
+        if site.round == 1 or not has_settings(site.broadcast):
             left_out_D = site.received.trainable_D - self.start(site).trainable_D
             return Contribution(replace(trained, trainable_D=trained.trainable_D + left_out_D), sent)
-        if gain != 1:
-            return Contribution(trained, sent, (trained.trainable_D - site.received.trainable_D) / np.float32(gain))
-        if self.units is None:
-            return Contribution(trained, sent)
         layout = site.received.layout.with_structure(self.structure)
+        tuning = read_tuning(find_structure(layout), site.broadcast)
+        if self.units is None and gain == 1 and not tuning.scales:
+            return Contribution(trained, sent)
+        if self.units is None:
+            change_D = (trained.trainable_D - site.received.trainable_D) / np.float32(gain)
+            return Contribution(trained, sent, _standardize(layout, tuning, change_D))
         change_D = np.subtract(trained.trainable_D, site.received.trainable_D, dtype=np.float64)
-        steps_D = undo_precondition(layout, read_tuning(find_structure(layout), site.broadcast), change_D)
+        steps_D = undo_precondition(layout, tuning, change_D)
         if self.units == "noise":  # it falls with the batch size, so a larger site counts more without a claimed count
             # The exact level: after division by the rounded one, the upload's norm would show their ratio.
             _, training_noise = _read_noise(extras)
@@ -201,7 +207,7 @@ class AutoTune(Algorithm):
             distance = choose_distance(float(octaves[0]), steps, self.rounds - 1, adds_momentum=adds_momentum)
         update_D, after = self._follow_sites(state, round, distance)
         after = {**after, SIZE: octaves, DISTANCE: np.array([distance.local * steps], np.float32)}
-        if state and distance.server > 1 and not self._is_warming_up(state, round):
+        if has_settings(state) and distance.server > 1 and not self._is_warming_up(state, round):
             velocity_D = state.get(VELOCITY, np.zeros_like(update_D))
             update_D, after[VELOCITY] = accelerate(update_D, velocity_D, distance.server)
         if round.layout is not None and distance.server > 1 and find_structure(round.layout).is_small_network:
@@ -212,18 +218,20 @@ class AutoTune(Algorithm):
         self, state: Tensors, round: ServerRound, layout: Layout, update_D: Vector, after: Tensors
     ) -> tuple[Vector, Tensors]:
         """Return the update with its weight decay, and the next state with the rates that round 1 has chosen."""
-        if not state:
-            scale = LossScale(*after["loss_scale"].tolist())
-            noise = _read_noise(round.extras)[0] / math.sqrt(len(round.sites))
-            return update_D, {**after, DECAY: choose_decay(layout, round.received_D, scale, noise, self.rounds - 1)}
+        if not has_settings(after):
+            return update_D, after
+        tuning = read_tuning(find_structure(layout), state or after)
+        if not has_settings(state):
+            scale, weights_D = LossScale(*after["loss_scale"].tolist()), _standardize(layout, tuning, round.received_D)
+            noise = float(state.get(FIRST_NOISE, _read_noise(round.extras))[0]) / math.sqrt(len(round.sites))
+            return update_D, {**after, DECAY: choose_decay(layout, weights_D, scale, noise, self.rounds - 1)}
         if round.number <= list_measured_rounds(self.rounds)[-1] and not self._is_warming_up(state, round):
-            tuning = read_tuning(find_structure(layout), state)
             update_D = update_D + compute_decay(layout, round.received_D, state[DECAY], tuning)
         return update_D, {**after, DECAY: state[DECAY]}
 
     def _is_warming_up(self, state: Tensors, round: ServerRound) -> bool:
         """Return whether the model still learns the mean output. Momentum would overshoot, and lose a rare class."""
-        if round.layout is None or round.number - 1 > count_warmup_rounds(self.rounds):
+        if round.layout is None or round.number - 1 - (FIRST_NOISE in state) > count_warmup_rounds(self.rounds):
             return False
         structure = find_structure(round.layout)
         if structure.is_debiased:
@@ -235,6 +243,7 @@ class AutoTune(Algorithm):
         if round.layout is None:
             raise ConfigError(f"algorithm {self.name!r} needs the model's layout")
         update_D = self._convert_update(state, round.layout, round.update_D)
+        is_first = not has_settings(state)
         if state and round.number not in list_measured_rounds(self.rounds):
             if round.is_buffered:
                 update_D = update_D * np.float32(self._scale_buffer(state, round, distance))
@@ -244,8 +253,8 @@ class AutoTune(Algorithm):
         training_noise *= distance.local
         root = math.sqrt(max(round.num_updates, len(round.sites)))
         statistics_S, warnings = round.extras[STATISTICS].astype(np.float64), []
-        if lacks_signal(structure, statistics_S, measurement_noise / root, initial=not state):
-            if not state:
+        if lacks_signal(structure, statistics_S, measurement_noise / root, initial=is_first):
+            if is_first:
                 warnings += _raise_alarm(structure, statistics_S, measurement_noise / root, round)
             statistics_S = np.zeros_like(statistics_S)  # settings from a peak of the noise can be absurd
         caution = 1.0
@@ -253,29 +262,34 @@ class AutoTune(Algorithm):
             measurement_noise, caution = ROBUST_MEASUREMENT_NOISE * measurement_noise, ROBUST_TRAINING_NOISE
         scales = estimate_scales(
             structure,
-            _read_scales(structure, state) if state else None,
+            None if is_first else _read_scales(structure, state),
             statistics_S,
             measurement_noise / root,
         )
-        body = _measure_body(structure, round.layout, round.received_D)
-        body = Body(body.size, float(state["body"][0])) if state else body
+        if structure.num_measured and not state and (folded := _fold(round, round.layout, scales)):
+            return folded
+        before = read_tuning(structure, state) if state else Tuning({}, {})
+        if is_first and state:  # the records were measured around these centres
+            scales = replace(scales, centres={key: one + before.centres[key] for key, one in scales.centres.items()})
+        body = _measure_body(structure, round.layout, _standardize(round.layout, before, round.received_D))
+        body = body if is_first else Body(body.size, float(state["body"][0]))
         noise = distance.server * training_noise / math.sqrt(len(round.sites))
         longest = bound_step(structure, scales.tail)
         chosen = choose_settings(structure, scales.norms, caution * noise, body, scales.share, longest)
         is_proportional = False
-        if structure.is_debiased and state:  # ``choose_start`` reads the inputs' spread from the first settings
-            num_later = sum(number > round.number for number in list_measured_rounds(self.rounds))
+        num_later = sum(number > round.number for number in list_measured_rounds(self.rounds))
+        if structure.infers_error and not is_first and num_later <= 1:
+            chosen = cover_errors(chosen, scales.norms["error"])
+        if structure.is_debiased and not is_first:  # ``choose_start`` reads the inputs' spread from the first settings
             is_proportional = clips_proportionally(structure, scales, num_later, measurement_noise / root)
             chosen = debias(structure, chosen, scales.tail, is_proportional=is_proportional)
         groups = self._apply_plan(structure, chosen, round.training)
         sent = groups
-        if structure.is_debiased and fits_bias_next(round.number, self.rounds, structure):
+        number = round.number - (is_first and FIRST_NOISE in state)
+        if structure.is_debiased and fits_bias_next(number, self.rounds, structure):
             sent = favour_bias(groups, scales, round.training.momentum)
-        pairs = [value for one in sent.values() for value in (one.clip_norm, one.step)]
-        settings = np.concatenate([pairs, *scales.centres.values()]).astype(np.float32)
-        if structure.is_debiased:
-            settings = np.append(settings, np.float32(is_proportional))
-        if not state:
+        settings = _write_settings(structure, Tuning(sent, scales.centres, is_proportional, before.scales))
+        if is_first:
             statement = _describe_settings(groups)
             start_D = self._choose_start(round.layout, round.received_D, {SETTINGS: settings})
             if start_D is not round.received_D:
@@ -290,6 +304,7 @@ class AutoTune(Algorithm):
                 round.notify(" ".join(warnings))
         return update_D, {
             SETTINGS: settings,
+            **({FIRST_NOISE: state[FIRST_NOISE]} if FIRST_NOISE in state else {}),
             **_write_scales(structure, scales),
             "body": np.array([body.norm], np.float32),
             NOISE: np.array([training_noise], np.float32),
@@ -306,16 +321,17 @@ class AutoTune(Algorithm):
 
     def _convert_update(self, state: Tensors, layout: Layout, update_D: Vector) -> Vector:
         """Return the change of the weights for an aggregate of the sites' uploads."""
+        if not has_settings(state):  # no honest site has trained
+            return update_D if self.units is None else np.zeros_like(update_D)
+        tuning = read_tuning(find_structure(layout), state)
         if self.units is None:
-            return update_D
-        if not state:  # no honest site has trained
-            return np.zeros_like(update_D)
+            return apply_centres(layout, tuning, update_D).astype(np.float32) if tuning.scales else update_D
         steps_D = update_D.astype(np.float64)
         if self.units == "noise":
             # The step lengths were chosen for this noise. With that of a later round, an attacker could move the
             # median in between, and so lengthen the step.
             steps_D *= state[NOISE]
-        return precondition(layout, read_tuning(find_structure(layout), state), steps_D).astype(np.float32)
+        return precondition(layout, tuning, steps_D).astype(np.float32)
 
     def _apply_plan(
         self, structure: Structure, chosen: Mapping[str, GroupSettings], training: LocalTraining
@@ -353,6 +369,24 @@ def choose_units(plan: Plan) -> str | None:
 def has_units(algorithm: AlgorithmPlan | None) -> bool:
     """Return whether a plan's robust rule works in the coordinates of DP-SGD."""
     return algorithm is not None and algorithm.name == AutoTune.name and "units" in algorithm.options
+
+
+def _fold(round: ServerRound, layout: Layout, scales: Scales) -> tuple[Vector, Tensors] | None:
+    """Return the update and the state that adapt the model to its inputs and targets, if it needs that."""
+    if HISTOGRAMS not in round.extras:
+        round.notify("Round 1 was lost, so raw columns and small targets stay unscaled. For them, submit a new run.")
+        return None
+    residual = 2 * scales.loss_scale.first_reach if scales.loss_scale else 0.0  # as for a squared error
+    if (folded := fold_scales(round, layout, round.extras[HISTOGRAMS], residual)) is None:
+        return None
+    update_D = ((folded[0] - round.received_D) / round.server_learning_rate).astype(np.float32)
+    noise_1 = np.array(_read_noise(round.extras)[:1], np.float32)
+    return update_D, {SETTINGS: _write_settings(find_structure(layout), folded[1]), FIRST_NOISE: noise_1}
+
+
+def _standardize(layout: Layout, tuning: Tuning, raw_D: Vector) -> Vector:
+    """Return weights or a step for standardised inputs, if there are scales. Raw ones can differ by many orders."""
+    return undo_centres(layout, tuning, raw_D).astype(np.float32) if tuning.scales else raw_D
 
 
 def _restore_gain(round: ServerRound) -> ServerRound:
@@ -412,23 +446,34 @@ def read_tuning(structure: Structure, broadcast: Tensors) -> Tuning:
     """Return the settings that the server sent. Raise ConfigError if it sent none."""
     if SETTINGS not in broadcast:
         raise ConfigError('the server sent no settings for privacy.tune = "auto"', hint="submit the plan again")
-    pairs, centres = _split_settings(structure, broadcast[SETTINGS])
+    sizes = [2 * len(structure.groups), *(layer.width for layer in structure.layers), structure.is_debiased]
+    pairs, *centres, flag, scales_I = np.split(broadcast[SETTINGS], np.cumsum(sizes))
     groups = {
         group: GroupSettings(_bound_clip_norm(structure, float(clip_norm)), float(step))
-        for group, (clip_norm, step) in zip(structure.groups, pairs, strict=True)
+        for group, (clip_norm, step) in zip(structure.groups, pairs.reshape(-1, 2), strict=True)
+        if has_settings(broadcast)
     }
-    return Tuning(groups, centres, structure.is_debiased and bool(broadcast[SETTINGS][-1] > 0))
+    scales = {structure.scaled: scales_I} if structure.scaled and scales_I.all() else {}
+    return Tuning(groups, dict(zip(structure.layers, centres, strict=True)), bool((flag > 0).any()), scales)
+
+
+def has_settings(broadcast: Tensors) -> bool:
+    """Return whether the server has chosen the clip norms. They are zero while it waits for a new first measurement."""
+    return SETTINGS in broadcast and bool(broadcast[SETTINGS][0])
 
 
 def count_settings(structure: Structure) -> int:
-    """Return the length of the settings: two values per group, the centres, and a flag for proportional clipping."""
-    return 2 * len(structure.groups) + sum(layer.width for layer in structure.layers) + structure.is_debiased
+    """Return the length of the settings: two values per group, the centres, the kind of clipping, and the scales."""
+    layers = filter(None, (*structure.layers, structure.scaled))
+    return 2 * len(structure.groups) + sum(layer.width for layer in layers) + structure.is_debiased
 
 
-def _split_settings(structure: Structure, values: Vector) -> tuple[Vector, dict[Layer, Vector]]:
-    sizes = [2 * len(structure.groups), *(layer.width for layer in structure.layers)]
-    pairs, *centres, _ = np.split(values, np.cumsum(sizes))
-    return pairs.reshape(-1, 2), dict(zip(structure.layers, centres, strict=True))
+def _write_settings(structure: Structure, tuning: Tuning) -> Vector:
+    """Invert ``read_tuning``. Missing groups and scales are zero."""
+    pairs = [astuple(tuning.groups.get(group, GroupSettings(0, 0))) for group in structure.groups]
+    parts = [*pairs, *tuning.centres.values(), [tuning.is_proportional] * structure.is_debiased]
+    values = np.concatenate([*parts, *tuning.scales.values()]).astype(np.float32)
+    return np.pad(values, (0, count_settings(structure) - len(values)))
 
 
 def _write_scales(structure: Structure, scales: Scales) -> Tensors:
@@ -445,7 +490,7 @@ def _write_scales(structure: Structure, scales: Scales) -> Tensors:
 
 
 def _read_scales(structure: Structure, state: Tensors) -> Scales:
-    centres = {layer: one.astype(np.float64) for layer, one in _split_settings(structure, state[SETTINGS])[1].items()}
+    centres = {layer: one.astype(np.float64) for layer, one in read_tuning(structure, state).centres.items()}
     norms = dict(zip(list_norms(structure), state["norms"].tolist(), strict=True))
     share = float(state["share"][0])
     if "loss_scale" in state:

@@ -12,11 +12,12 @@ import math
 from collections.abc import Mapping
 
 from ...models.structure import FEW_OUTPUTS, Structure
-from .recipe import LONGEST_STEP, GroupSettings
+from .recipe import CLIP_FACTOR, LONGEST_STEP, GroupSettings
 from .statistics import Scales
 
 STEP_GAIN = 1.5  # makes up for a part of the signal that proportional clipping loses
 MANY_OUTPUTS_ERROR = 0.7  # the error of many outputs varies less between records, and needs less room
+COVERED_ERROR = 1.3  # a log loss's error is at most 1, and some records have larger inputs than the typical one
 MAX_SEPARATE_OUTPUTS = 4
 LEAST_SOFTMAX_ERROR = 0.6  # a new classifier's error is near 1, and that of a mean over many outputs is smaller
 NOISY_MEASUREMENT = 5e-3  # that of five sites with 900 records each, at ε = 8 under a robust rule
@@ -55,6 +56,15 @@ def bound_step(structure: Structure, tail: float) -> float:
     if structure.body or structure.head is None or tail <= SKEWED_TAIL:
         return LONGEST_STEP
     return min(LONGEST_STEP, STEP_PER_INPUT * structure.head.width)
+
+
+def cover_errors(groups: Mapping[str, GroupSettings], error: float) -> dict[str, GroupSettings]:
+    """Return the settings with clip norms that cover the largest error of a log loss, given the typical initial one.
+
+    A head without a bias needs them, because proportional clipping reads the error from the bias's gradient.
+    """
+    widening = COVERED_ERROR / (CLIP_FACTOR * error)
+    return {name: GroupSettings(widening * one.clip_norm, STEP_GAIN * one.step) for name, one in groups.items()}
 
 
 def debias(

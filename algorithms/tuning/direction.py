@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 import numpy as np
 
@@ -22,11 +22,19 @@ from .statistics import Floats
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Tuning:
-    """The settings of a round: those of each group, the mean input of each centred layer, and the kind of clipping."""
+    """The settings of a round.
+
+    Attributes:
+        groups: Those of each group. There are none in a round that only measures.
+        centres: The mean input of each centred layer, in units of its ``scales``.
+        is_proportional: The kind of clipping.
+        scales: The scale of each input of a layer that trains as on standardised inputs.
+    """
 
     groups: Mapping[str, GroupSettings]
-    centres: Mapping[Layer, Vector]
+    centres: Mapping[Layer, Vector | Floats]
     is_proportional: bool = False
+    scales: Mapping[Layer, Vector | Floats] = field(default_factory=dict)
 
 
 def choose_rate(tuning: Tuning, training: LocalTraining, privacy: ExamplePrivacy) -> float:
@@ -65,23 +73,37 @@ def precondition(layout: Layout, tuning: Tuning, mean_D: Floats) -> Floats:
     for group, fraction in divide_sensitivity(structure).items():
         for name in structure.groups[group]:
             views[name] *= tuning.groups[group].step / fraction
-    for layer, centre_I in tuning.centres.items():  # a step of the weight must not move the mean output
-        views[layer.bias] -= views[layer.weight].reshape(-1, layer.width) @ centre_I
     for name, row in list_padding_rows(layout).items():
         views[name][row] = 0
-    return step_D
+    return apply_centres(layout, tuning, step_D)
 
 
 def undo_precondition(layout: Layout, tuning: Tuning, step_D: Floats) -> Floats:
     """Invert ``precondition``. DP-SGD's noise is the same in every coordinate of the result."""
-    structure, mean_D = find_structure(layout), step_D.copy()
+    structure, mean_D = find_structure(layout), undo_centres(layout, tuning, step_D)
     views = view_tensors(layout, mean_D)
-    for layer, centre_I in tuning.centres.items():
-        views[layer.bias] += views[layer.weight].reshape(-1, layer.width) @ centre_I
     for group, fraction in divide_sensitivity(structure).items():
         for name in structure.groups[group]:
             views[name] *= fraction / (tuning.groups[group].step or math.inf)
     return mean_D
+
+
+def apply_centres(layout: Layout, tuning: Tuning, values_D: Vector | Floats) -> Floats:
+    """Convert weights or a step for centred and scaled inputs to those for raw inputs."""
+    views = view_tensors(layout, raw_D := values_D.astype(np.float64))
+    for layer, centre_I in tuning.centres.items():
+        views[layer.bias] -= views[layer.weight].reshape(-1, layer.width) @ centre_I
+        views[layer.weight] /= tuning.scales.get(layer, 1.0)
+    return raw_D
+
+
+def undo_centres(layout: Layout, tuning: Tuning, raw_D: Vector | Floats) -> Floats:
+    """Invert ``apply_centres``."""
+    views = view_tensors(layout, values_D := raw_D.astype(np.float64))
+    for layer, centre_I in tuning.centres.items():
+        views[layer.weight] *= tuning.scales.get(layer, 1.0)
+        views[layer.bias] += views[layer.weight].reshape(-1, layer.width) @ centre_I
+    return values_D
 
 
 def view_tensors(layout: Layout, values_D: Floats) -> dict[str, Floats]:

@@ -128,6 +128,8 @@ def encode_record(structure: Structure, record: RecordGradient, *, initial: bool
     head, first = structure.head, structure.first
     loss, zero = np.abs(record.loss), np.zeros(np.shape(record.loss))
     error, body = record.norms.get("bias", zero + 1), record.norms.get("body", zero)
+    if structure.infers_error:
+        error = -record.scale * np.expm1(-loss / record.scale)
     shifts = {layer: np.zeros((*zero.shape, layer.width)) for layer in structure.layers}
     with np.errstate(all="ignore"):
         norms = {"body": np.divide(body, error), "head": np.divide(record.norms.get("head", zero), error)}
@@ -190,6 +192,8 @@ def estimate_scales(structure: Structure, before: Scales | None, mean_S: Floats,
         return Scales(centres, norms, share, loss_scale, tail=tail, offset_O=offset_O)
     if structure.has_bias:
         return Scales(centres, norms, share)
+    if structure.infers_error:
+        return Scales(centres, norms | {"error": -math.expm1(-norms["loss"])}, share)
     least = {"body": before.least_body if before else 0.0, "head": before.least_head if before else 0.0}
     if before is None and structure.is_observed:
         # The gradients of a majority class vanish. A clip norm that followed them would let it outvote the rest.

@@ -44,5 +44,5 @@ def compute_decay(layout: Layout, weights_D: Vector, rates_L: Vector, tuning: Tu
     for layer, rate in zip(list_linear_layers(layout).values(), rates_L, strict=True):
         changes[layer.weight] -= rate * weights[layer.weight]
     for layer, centre_I in tuning.centres.items():
-        changes[layer.bias] -= changes[layer.weight].reshape(-1, layer.width) @ centre_I
+        changes[layer.bias] -= changes[layer.weight].reshape(-1, layer.width) @ (centre_I * tuning.scales.get(layer, 1))
     return change_D.astype(np.float32)

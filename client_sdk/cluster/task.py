@@ -47,7 +47,9 @@ from ..task import (
 from ..tasks.means.torch_means import find_means, find_predictions
 from ..tasks.recipe import apply_settings, require_separate_records
 from ..tasks.torch_columns import train_or_measure
+from ..tasks.torch_scales import observe_scales
 from ..tasks.torch_task import TorchTask
+from ..tasks.typical import keep_typical
 from ..training.algorithm.examples import open_wrapped_set
 from ..training.algorithm.runner import with_proximal_term
 from ..training.algorithm.shared_noise import build_clipped_sum
@@ -156,7 +158,8 @@ class ClusterTask:
     def _rehearse(self, job: TrainingJob) -> bool:
         """Rehearse DP-SGD on the ranks, which then stay for the run's first round."""
         job = apply_settings(self.task.recipe, job)
-        if not len(self.task.training_batches(job, CPU, private=True).examples):
+        data = self.task.training_batches(job, CPU, private=True)
+        if not len(data.examples):
             return False
 
         def report(_steps: int) -> None:
@@ -170,7 +173,7 @@ class ClusterTask:
             )
             result = self._complete(cluster_job, folder, report)
         self.task.rehearsals.note_batch_size(job, result.batch_size)
-        self.task.note_structure(job, result.structure)
+        self.task.note_structure(job, observe_scales(self.task, self.task.fresh, keep_typical(data), result.structure))
         note_doubts(*result.doubts)
         return result.num_steps > 0
 

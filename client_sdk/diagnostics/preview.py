@@ -195,7 +195,7 @@ def _preview_round(
         chunks = encode_upload(received, result, compressor, job.state, job.seed)
         disclosed = uploads.write(PreviewUpdate(work, model_sha256, result, chunks, clipped), folder)
         upload, holds, details, use = disclosed.upload, disclosed.holds, disclosed.details, disclosed.use or use
-    for extra in declare_histograms(received.layout):
+    for extra in declare_histograms(received.layout.with_structure(job.structure), 1):
         holds += f"; {extra.description}"
     evaluates = policy.evaluate and (run_plan is None or run_plan.evaluation.every > 0)
     evaluation_phase = Phase.MIX if gossip else Phase.EVALUATE
@@ -336,7 +336,7 @@ def _describe_algorithm(plan: Plan, layout: Layout) -> dict[str, Any] | None:
 def _describe_compression(plan: Plan, layout: Layout) -> dict[str, Any] | None:
     if (compressor := UpdateCompressor.for_plan(plan)) is None:
         return None
-    sent = build_update_layout(plan.algorithm, layout)
+    sent = build_update_layout(plan.algorithm, layout, 1)
     return {
         "name": compressor.settings.name,
         "ratio": round(sent.update_bytes / compressor.max_bytes(sent), 2),

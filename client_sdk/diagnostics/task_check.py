@@ -191,7 +191,7 @@ def _check_run(
             detail = f"{steps} per round with {units}, noise multiplier {terms.noise_multiplier:.3g}"
             report.add("DP-SGD", f"{detail}. {select_private_training(plan).describe()}")
             report.findings.append(_check_noise(plan, terms, initial.layout, num_sites))
-            if getattr(terms, "histograms", None):
+            if getattr(terms, "histograms", None) and initial.layout.needs_scale:
                 report.findings.append(_check_columns(terms, initial.layout.num_columns))
     with report.attempt("records"), use_parameters(plan.training.parameters), use_labels(initial.layout.labels):
         _check_records(report, task, plan)

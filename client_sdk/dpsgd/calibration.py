@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from ...algorithms.tuning.algorithm import has_settings
 from ...errors import TaskFailed
 from ...plan import ExamplePrivacy
 from ...privacy.events import PoissonSampledGaussian
@@ -24,11 +25,13 @@ def require_charged(parameters: DpSgdParameters, job: TrainingJob, num_read: int
 
 
 def repeat_measurement(parameters: DpSgdParameters, job: TrainingJob) -> tuple[DpSgdParameters, TrainingJob]:
-    """Make round 2 only measure if round 1 was aborted, and so gave no settings. The round's charge covers that."""
-    if job.round != 2 or job.broadcast or parameters.measurement is None:
+    """Make a round only measure if round 1 gave no settings. Its steps then release statistics instead of gradients."""
+    if job.round == 1 or has_settings(job.broadcast) or parameters.measurement is None:
+        return parameters, job
+    if job.round > 2 and not job.broadcast:
         return parameters, job
     require_charged(parameters, job, parameters.num_examples)
-    return replace(parameters, trains=False), replace(job, charged_rate=None)
+    return replace(parameters, trains=False, measurement=parameters.events[0]), replace(job, charged_rate=None)
 
 
 def _list_charged(parameters: DpSgdParameters, job: TrainingJob) -> tuple[PoissonSampledGaussian, ...]:

@@ -318,15 +318,11 @@ class DpSgd:
             return None
         if not isinstance(self.clipper, GraphClipper) and not self._runner.is_sharded:
             return Planner()
-        variant = self._has_substitutes(), self.tuning is None, self.weights.clips_by_class, loss_scale
+        variant = self.tuning and self.tuning.variant, self.weights.clips_by_class, loss_scale
         passes = replace(self._passes, loss_scale=loss_scale)
         if self._runner.is_sharded:
             return ShardedPlanner(passes, self.plans, variant, self.base, self.ranks)
         return TrialPlanner(passes, self.plans, variant, self.base, self.ranks.num_replicas)
-
-    def _has_substitutes(self) -> bool:
-        """Return whether ``Standardize`` has substitute outputs in this round."""
-        return self.tuning is not None and self.terms.histograms is not None
 
     def _open_padding(self) -> Padding | None:
         """Return the padding, if any."""
@@ -340,7 +336,7 @@ class DpSgd:
         # A trial would need all ranks at once, or would depend on the step in which it runs.
         if self._runner.is_sharded or trains_spectral_norm(self.module):
             return None
-        variant = self._has_substitutes()
+        variant = self.tuning is not None and any(self.tuning.variant)
         return Padding(self.module, self._losses, self.data, self._passes.open_trial, variant, self.base)
 
     def _choose_limit(self) -> int:

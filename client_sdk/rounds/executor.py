@@ -122,7 +122,7 @@ class JobExecutor:
         result = LocalResult(
             model=model, num_examples=done.num_examples, num_steps=done.num_steps, metrics=done.metrics
         )
-        declared = list_uploads(self.training.algorithm, model.layout)
+        declared = list_uploads(self.training.algorithm, model.layout, self.training.round)
         if not declared:
             return result
         return replace(result, extras=split_extras(declared, decode_extras(declared, done.extras)))

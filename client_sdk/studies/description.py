@@ -71,6 +71,8 @@ def list_properties(terms: Terms, metrics: str = "") -> set[When]:
         found.add(When.TUNED)
     if plan.training.measured_columns:
         found.add(When.SCALED)
+    if plan.example_privacy is not None and plan.example_privacy.tunes("scales"):
+        found.add(When.MEASURED)
     route = _find_route(plan)
     found |= {route, When.SIZE_SENT if route in (When.PLAIN, When.GOSSIP, When.SPLIT) else When.SIZE_KEPT}
     if plan.example_privacy is None:

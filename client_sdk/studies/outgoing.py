@@ -32,6 +32,7 @@ class When(Enum):
     GOSSIP = "gossip"
     TUNED = "automatic DP-SGD settings"
     SCALED = "a Standardize layer without a scale"
+    MEASURED = "automatic scales"
     UNATTENDED = "a site without approvals or a budget"
     SPLIT = "split learning"
     SIZE_SENT = "training without secure aggregation"
@@ -100,6 +101,7 @@ ENCRYPTED_UPDATE = _trained(
     "an encrypted update, which the submitter or any site can read if the server passes it on", When.ENCRYPTED
 )
 HISTOGRAMS = (
+    *_charged("noisy histograms of the model's inputs and targets, once", When.MEASURED),
     *_charged("noisy histograms of the columns, once", When.SCALED, When.DP_SGD),
     *_exact("slightly noisy histograms of the columns, once", When.SCALED, When.NO_DP_SGD),
 )

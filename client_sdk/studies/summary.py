@@ -112,7 +112,7 @@ def _list_outgoing(study: Study) -> dict[str, bool]:
         is_noisy["counts and totals (added to those of other sites)"] = (
             When.NOISY_QUERY in found and study.cost != math.inf
         )
-    if When.SCALED in found:
+    if found & {When.SCALED, When.MEASURED}:
         is_noisy["column histograms"] = When.DP_SGD in found  # without it, their slight noise protects nobody
     if found & {When.NOISY_METRICS, When.EXACT_METRICS}:
         is_noisy["accuracy figures"] = When.NOISY_METRICS in found

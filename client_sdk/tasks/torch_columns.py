@@ -1,4 +1,4 @@
-"""A site's histograms of the inputs of its ``Standardize`` layers, released by the Gaussian mechanism.
+"""A site's histograms of the model's inputs and targets, released by the Gaussian mechanism.
 
 Every example passes alone, from the same model state, and every privacy unit adds a vector of norm at most 1.
 Shape suffixes: F columns, H bins.
@@ -20,9 +20,10 @@ from torch import nn
 from ...algorithms.interface import Vector
 from ...algorithms.scaling.budget import MAX_UNITS, plan_histograms
 from ...algorithms.scaling.histograms import NUM_BINS, Floats, encode_rows
-from ...algorithms.scaling.measuring_round import HISTOGRAMS, choose_scale, measures_columns
+from ...algorithms.scaling.measuring_round import HISTOGRAMS, bind_round, choose_scale, declare_histograms
 from ...errors import ConfigError
 from ...models.modelfile import Model
+from ...models.structure import Structure, find_structure
 from ...privacy.events import PoissonSampledGaussian
 from ...privacy.mechanisms.gaussian import deviation, fresh_secret
 from ..data.held_out.seed import split_seed
@@ -39,6 +40,7 @@ from ..training.loading import Batches
 from ..training.rng import isolated_randomness
 from ..training.standardize import Standardize, list_layers, read_rows
 from ..training.trainer import module_mode
+from .torch_scales import open_scale_reader
 
 if TYPE_CHECKING:
     from .torch_task import TorchTask
@@ -54,11 +56,12 @@ def train_or_measure(
     train: Callable[[], LocalResult],
 ) -> LocalResult:
     """Call ``train``, unless the round measures the columns. It is then called only to measure gradients."""
-    if not measures_columns(job.training, job.round):
+    received_layout = bind_round(received.layout.with_structure(job.structure), job.training, job.round)
+    if not (declared := declare_histograms(received_layout, job.round)):
         return train()
-    with _open_encoder(task, received) as encode:
+    with _open_encoder(task, received, find_structure(received_layout)) as encode:
         data = task.training_batches(job, task.checked_device, private=terms is not None)
-        histograms, num_examples = _release(task, received, job, terms, data, encode)
+        histograms, num_examples = _release(task, declared[0].size, job, terms, data, encode)
     result = LocalResult(model=received, num_examples=num_examples, num_steps=0)
     if terms is not None and terms.measurement is not None:
         result = train()
@@ -69,7 +72,7 @@ def fit_own_scale(task: TorchTask, model: Model) -> Model:
     """Give a model that lacks a scale that of the task's training set, without noise, for training alone."""
     with _open_encoder(task, model) as encode:
         batches = islice(task.batches(task.train_data(), 256, task.checked_device).with_sizes(), MAX_UNITS)
-        sum_FH = sum((size * encode(batch) for batch, size in batches), _make_zeros(model))
+        sum_FH = sum((size * encode(batch) for batch, size in batches), np.zeros((model.layout.num_columns, NUM_BINS)))
     return model.with_scale(choose_scale(model.scale, sum_FH.astype(np.float32))[0])
 
 
@@ -99,10 +102,10 @@ def sum_histograms(sample: Sequence[Sequence[Floats]], *, noisy: bool) -> Floats
 
 
 def _release(
-    task: TorchTask, model: Model, job: TrainingJob, terms: DpSgdParameters | None, data: Batches, encode: _Encode
+    task: TorchTask, size: int, job: TrainingJob, terms: DpSgdParameters | None, data: Batches, encode: _Encode
 ) -> tuple[Vector, int]:
     """Return the noisy mean histograms, and the size that the site reports."""
-    sum_FH = _make_zeros(model)
+    sum_FH = np.zeros(size).reshape(-1, NUM_BINS)
     if terms is None:
         num_examples = data.plan(job).num_examples
         num_read = 0
@@ -151,10 +154,6 @@ def _encode_parts(
             failures.add(part, error)
 
 
-def _make_zeros(model: Model) -> Floats:
-    return np.zeros((model.layout.num_columns, NUM_BINS))
-
-
 def _normalise(counts_FH: Floats) -> Floats:
     return counts_FH / (float(np.linalg.norm(counts_FH)) or 1.0)
 
@@ -166,10 +165,15 @@ def _add_noise(sum_FH: Floats, event: PoissonSampledGaussian, expected: float) -
 
 
 @contextmanager
-def _open_encoder(task: TorchTask, model: Model) -> Iterator[_Encode]:
-    """Yield a function that returns the histograms of what the task's loss passes to the layers for a batch."""
-    with _open_reader(task, task.load_module(model)) as read:
-        yield lambda batch: _encode(read(batch))
+def _open_encoder(task: TorchTask, model: Model, structure: Structure | None = None) -> Iterator[_Encode]:
+    """Yield a function that returns a batch's histograms: those that the structure measures, then the layers' own."""
+    with ExitStack() as stack:
+        readers = []
+        if structure is not None and structure.num_measured:
+            readers.append(stack.enter_context(open_scale_reader(task, task.load_module(model), structure)).read)
+        if model.layout.needs_scale or not readers:
+            readers.append(stack.enter_context(_open_reader(task, task.load_module(model))))
+        yield lambda batch: _encode([rows for read in readers for rows in read(batch)])
 
 
 def _encode(inputs: Sequence[Floats]) -> Floats:

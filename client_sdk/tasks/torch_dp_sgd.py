@@ -15,7 +15,7 @@ from ...algorithms.private_training.selection import select_private_training
 from ...errors import CannotLearn, ConfigError
 from ...models.layout import Role
 from ...models.modelfile import Model
-from ...models.structure import find_structure
+from ...models.structure import INPUTS, TARGETS, find_structure
 from ...planning.defences import refuse_without_dp_sgd
 from ...privacy.secagg.parameters.shared_noise import ClippedSum
 from ..config.data_rules import DataNotes, get_data_rules
@@ -45,6 +45,7 @@ from ..training.trainer import (
 )
 from .recipe import apply_settings
 from .torch_rehearsal import take_step
+from .torch_scales import observe_scales
 from .typical import keep_typical
 
 if TYPE_CHECKING:
@@ -74,6 +75,8 @@ class TaskDpSgd:
         if terms.momentum and find_structure(self.task.layout().with_structure(job.structure)).is_lora_only:
             terms = replace(terms, momentum=0.0)  # one step that overshoots can ruin a pretrained model
         observed = self.task._cached.observed_structures.get(repr(job.training.parameters), "")
+        if not job.privacy.tunes("scales"):
+            observed = observed.replace(INPUTS, "").replace(TARGETS, "")
         return replace(terms, unit=self.task.privacy_unit, observed_structure=observed)
 
     def sum_clipped_gradients(self, received: Model, job: TrainingJob) -> ClippedSum:
@@ -120,7 +123,12 @@ class TaskDpSgd:
         module = self.task.fresh().to(data.device)
         runner, losses = AutocastRunner(module, self.task.precision, data.device), self._copy_losses()
         typical = keep_typical(data)
-        observe = cache(partial(observe_structure, runner, losses, typical, job, layout, self.task.head))
+
+        @cache
+        def observe() -> str:
+            structure = observe_structure(runner, losses, typical, job, layout, self.task.head)
+            return observe_scales(self.task, lambda: module, typical, structure)
+
         batched = infer_example_losses(losses, lambda: module)
         at_once = self.task.examples_at_once or self.task.micro_batch_size
         search = BatchSearch(runner, batched, data, job, at_once, self.task.encoder_cache_bytes)

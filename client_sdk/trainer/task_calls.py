@@ -12,6 +12,7 @@ import numpy as np
 
 from ...algorithms.compression.uploads import UpdateCompressor
 from ...algorithms.extras import encode_extras
+from ...algorithms.scaling.histograms import NUM_BINS
 from ...algorithms.scaling.measuring_round import HISTOGRAMS
 from ...core.files import atomic_write, preallocate
 from ...core.parameters import use_parameters
@@ -334,7 +335,10 @@ class FingerprintSample(Call[str]):
 
 
 def _summarise(result: LocalResult) -> Summary:
-    histograms = encode_extras({name: values for name, values in result.extras.items() if name == HISTOGRAMS})
+    size = result.model.layout.num_columns * NUM_BINS * result.model.layout.needs_scale  # those of ``Standardize``
+    histograms = encode_extras(
+        {name: one[-size:] for name, one in result.extras.items() if name == HISTOGRAMS and size}
+    )
     return Summary(result.num_examples, dict(result.metrics), result.num_steps, histograms=histograms)
 
 

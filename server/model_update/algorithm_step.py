@@ -11,7 +11,7 @@ import numpy as np
 
 from ...aggregators.registry import aggregator_for
 from ...algorithms.compression.stream import read_file
-from ...algorithms.extras import split_extras, validate_extras
+from ...algorithms.extras import list_uploads, split_extras, validate_extras
 from ...algorithms.interface import Algorithm, ServerRound, Vector
 from ...algorithms.registry import algorithm_for
 from ...errors import FoedusError, RoundFailed
@@ -61,7 +61,7 @@ class AlgorithmStep:
             number=self.context.number,
             received_D=model.mapped(Role.TRAINABLE),
             update_D=update_D,
-            extras=split_extras(self.algorithm.uploads(model.layout), extras_E),
+            extras=split_extras(list_uploads(self.plan.algorithm, model.layout, self.context.number), extras_E),
             sites=tuple(sorted(self.aggregate.sites)),
             total_weight=self.aggregate.total_weight,
             max_weight=self.max_weight,

@@ -49,7 +49,7 @@ class Upload:
             InvalidUpdate: It is not an upload of this mode.
         """
         _require_assigned_model(run, round, self.header, layout)
-        self.check_header(run, round, build_update_layout(run.plan.algorithm, layout))
+        self.check_header(run, round, build_update_layout(run.plan.algorithm, layout, round.number))
         return _is_late(self.fed, run, round, self.header)
 
     def check_header(self, run: Run, round: Round, layout: Layout) -> None:

@@ -97,7 +97,7 @@ class UploadReceiver:
             late = upload.check(run, round, layout)
         except (StaleRound, LayoutMismatch, InvalidUpdate) as error:
             return upload.reject(error)
-        return build_update_layout(run.plan.algorithm, layout), late
+        return build_update_layout(run.plan.algorithm, layout, round.number), late
 
     def write(self, incoming: IncomingUpdate, offset: int, data: memoryview) -> None:
         """Append a chunk.

@@ -82,7 +82,7 @@ def add_broadcast(content: RecordDict, algorithm: AlgorithmPlan | None, broadcas
 
 
 def parse_result(
-    content: RecordDict, sent: Model, weighted_by: str, algorithm: AlgorithmPlan | None = None
+    content: RecordDict, sent: Model, weighted_by: str, algorithm: AlgorithmPlan | None = None, round: int = 0
 ) -> LocalResult:
     """Parse and validate an untrusted training reply.
 
@@ -90,7 +90,7 @@ def parse_result(
         ProtocolError: The reply does not match the layout of ``sent``, or its example count is invalid.
     """
     records = dict(content.array_records)
-    sizes = {extra.name: extra.size for extra in list_uploads(algorithm, sent.layout)}
+    sizes = {extra.name: extra.size for extra in list_uploads(algorithm, sent.layout, round)}
     extras = parse_vectors(records.pop(EXTRAS, ArrayRecord()), sizes)
     update_D = None
     if UPDATE in records:

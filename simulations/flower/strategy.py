@@ -166,7 +166,7 @@ class FoedusStrategy(flower.FedAvg):
         received = self._collect_replies(replies)
         for node, content in received.items():
             try:
-                results[node] = parse_result(content, self._model, self.weighted_by_key, self._algorithm)
+                results[node] = parse_result(content, self._model, self.weighted_by_key, self._algorithm, server_round)
                 contents[node] = content
             except FoedusError as error:
                 log.warning("node %s is excluded from round %d: %s", node, server_round, error)

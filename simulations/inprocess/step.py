@@ -109,7 +109,7 @@ class ModelUpdater:
         layout = drop_frozen(received.layout)  # the base stays in memory
         model = write_model(self._scratch("received"), replace(received, layout=layout, frozen={}))
         plan = self._plan
-        sent = build_update_layout(plan.algorithm if plan else None, received.layout)
+        sent = build_update_layout(plan.algorithm if plan else None, received.layout, self._number)
         updates: dict[str, SiteUpdate] = {}
         digests: list[str] = []
         excluded: dict[str, str] = {}

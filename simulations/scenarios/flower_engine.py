@@ -138,7 +138,8 @@ class _FlowerExecutor(SynchronousExecutor):
     def _run_jobs(self, models: Mapping[str, Model], jobs: Mapping[str, TrainingJob]) -> dict[str, LocalResult]:
         number = next(iter(jobs.values())).round
         replies = self._send(MessageType.TRAIN, models, number)
-        return {site: parse_result(replies[site], self.model, "num-examples", self.plan.algorithm) for site in models}
+        algorithm = self.plan.algorithm
+        return {site: parse_result(replies[site], self.model, "num-examples", algorithm, number) for site in models}
 
     def _run_evaluations(self, models: Mapping[str, Model], number: int) -> dict[str, Measurement]:
         replies = self._send(MessageType.EVALUATE, models, number)

@@ -347,7 +347,7 @@ MUTATIONS = {
         "_weigh_groups", "test_forged_scores_remove_no_upload_and_lower_only_f", "dict(descriptor.scores)", "{}"
     ),
     "uncentred-uploads": Mutation(
-        "undo_precondition",
+        "undo_centres",
         "test_noise_is_the_same_in_every_coordinate_at_every_site_and_the_server_undoes_the_units",
         "tuning.centres.items()",
         "()",

@@ -56,14 +56,18 @@ def measure(
 ) -> Vector:
     """Return the noisy mean statistics of a Poisson sample, at the current weights and centres.
 
-    The noise and the sampling rate are those of ``terms.measurement``, which was charged to the ledger.
+    The noise, the sampling rate and the number of samples are those of ``terms.measurement``, which was charged.
     """
     event = terms.measurement
     if event is None:
         raise AssertionError("this round was not charged for a measurement")
-    sum_S = sum_statistics(summer, terms, structure, centred)
-    noisy_S = GaussianNoise().add(sum_S, deviation(event.noise_multiplier, 1.0, len(sum_S)), step=0, name=_SUM)
-    return np.asarray(noisy_S.numpy() / (event.sampling_probability * terms.num_examples), np.float32)
+    noisy = []
+    for _ in range(event.steps):
+        sum_S = sum_statistics(summer, terms, structure, centred)
+        noisy.append(GaussianNoise().add(sum_S, deviation(event.noise_multiplier, 1.0, len(sum_S)), step=0, name=_SUM))
+    return np.asarray(
+        torch.stack(noisy).mean(0).numpy() / (event.sampling_probability * terms.num_examples), np.float32
+    )
 
 
 def sum_statistics(

@@ -240,6 +240,12 @@ def _find_main_output(runner: Runner, losses: Losses, data: Batches, outputs: li
     return outputs[index] if means[index] >= _LEAST_MAIN_ERROR * means.max() else None
 
 
+def count_uses(loss: Tensor, parameter: Tensor) -> int:
+    """Return the number of operations in the graph of a loss that read a parameter."""
+    sources = (source for node in _walk([loss.grad_fn]) for source, _ in node.next_functions)
+    return sum(getattr(source, "variable", None) is parameter for source in sources)
+
+
 def _find_nodes(outputs: Any) -> frozenset[Node]:
     tensors = [leaf for leaf in batch_leaves(outputs) if isinstance(leaf, Tensor)]
     # An in-place operation on a view replaces the view's node, but keeps that of its base.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 
 import numpy as np
@@ -17,6 +17,7 @@ from ....algorithms.tuning.distance import Stride, fit_stride
 from ....algorithms.tuning.length import allows_momentum, compute_noise_gain, estimate_gain
 from ....algorithms.tuning.recipe import divide_sensitivity
 from ....algorithms.tuning.statistics import Floats, count_statistics
+from ....errors import ConfigError
 from ....models.layout import Layout
 from ....models.structure import Layer, Structure, find_structure
 from ...task import DpSgdParameters, TrainingJob
@@ -35,11 +36,16 @@ class RoundTuning:
     Attributes:
         job: The job for the training loop. It has the chosen learning rate, and its schedule leaves out round 1.
         groups: The tensors that are clipped together.
+        variant: Whether ``Standardize`` has substitute outputs, and whether a layer is scaled. Both change a pass.
     """
 
     def __init__(self, terms: DpSgdParameters, layout: Layout, job: TrainingJob) -> None:
         self._terms, self._structure = terms, find_structure(layout.with_structure(job.structure))
-        tuning = read_tuning(self._structure, job.broadcast) if terms.trains else _no_tuning(self._structure)
+        tuning = _no_tuning(self._structure)
+        if terms.trains or (job.round > 1 and job.broadcast):
+            tuning = read_tuning(self._structure, job.broadcast)
+        if terms.trains and not tuning.groups:
+            raise ConfigError("the server sent no clip norms for a round that trains", hint="submit the plan again")
         rate, unit = choose_rate(tuning, job.training, terms.privacy), terms.privacy.clip_norm
         self._stride = choose_stride(terms, job)
         momentum = self._stride.momentum or job.training.momentum
@@ -55,14 +61,15 @@ class RoundTuning:
             limits_others = tuning.is_proportional and group == "bias"
             groups.append(ClipGroup(frozenset(names), settings.clip_norm / unit, fractions[group], limits_others))
             self._gains |= dict.fromkeys(names, self._stride.scale * settings.step / (rate * fractions[group] * unit))
-        self.groups, self._centres = tuple(groups), tuning.centres
+        self.groups, self._tuning = tuple(groups), tuning
+        self.variant = terms.histograms is not None and layout.num_columns > 0, bool(tuning.scales)
         self._centred: dict[Layer, CentredLayer] = {}
 
     def centre(self, module: nn.Module, kind: type[CentredLayer] = CentredLayer) -> None:
         """Add the hooks that centre the model's layers."""
         if self._terms.histograms is not None:
             substitute_outputs(module)
-        self._centred = centre_layers(module, self._centres, kind)
+        self._centred = centre_layers(module, self._tuning, kind)
 
     def refresh(self) -> None:
         """Adapt the centred layers to the current weights. Call this before each step."""
@@ -72,16 +79,10 @@ class RoundTuning:
     @contextmanager
     def remove_centres(self) -> Iterator[None]:
         """Let the centred layers act as plain ones within the block. Their weights must be unchanged at its end."""
-        centres = {centred: centred.centre_I for centred in self._centred.values()}
-        try:
-            for centred, centre_I in centres.items():
-                centred.centre_I = centre_I.new_zeros(len(centre_I))
-                centred.refresh()
+        with ExitStack() as stack:
+            for centred in self._centred.values():
+                stack.enter_context(centred.suspend())
             yield
-        finally:
-            for centred, centre_I in centres.items():
-                centred.centre_I = centre_I
-            self.refresh()
 
     def rescale(self, parameters: Mapping[str, Tensor]) -> None:
         """Change the noisy gradients in ``grad`` so that plain SGD takes the chosen step."""
@@ -90,7 +91,7 @@ class RoundTuning:
             gradient.mul_(self._gains[name])
         for layer, centred in self._centred.items():
             if layer.weight in gradients and layer.bias in gradients:
-                centred.correct_bias(gradients[layer.weight], gradients[layer.bias])
+                centred.correct(gradients[layer.weight], gradients[layer.bias])
 
     def sum_statistics(self, summer: SampleSummer) -> Floats:
         """Return the sum of the statistics without noise. Shared noise is added when it is masked."""
@@ -106,6 +107,7 @@ class RoundTuning:
             self.refresh()
             statistics_S = measure(summer, terms, self._structure, self._centred)
             measurement_noise = event.noise_multiplier / (event.sampling_probability * terms.num_examples)
+            measurement_noise /= math.sqrt(event.steps)
         extras = {STATISTICS: statistics_S, NOISE: np.array([measurement_noise, by_stride * training_noise])}
         path_factor = by_stride * terms.steps / (self.job.training.steps or terms.steps)
         if terms.privacy.tunes("distance"):

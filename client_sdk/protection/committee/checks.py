@@ -40,7 +40,9 @@ def require_same_work(descriptor: RoundDescriptor, assignment: Assignment, layou
             "differentially private and maskable"
         )
     layout = bind_round(bind_structure(layout, assignment.algorithm), assignment.training, assignment.work.round)
-    sent = shrink_layout(build_update_layout(assignment.algorithm, layout), assignment.compression)
+    sent = shrink_layout(
+        build_update_layout(assignment.algorithm, layout, assignment.work.round), assignment.compression
+    )
     for what, matches in (
         ("round", (descriptor.run, descriptor.round) == (assignment.work.run, assignment.work.round)),
         ("model", descriptor.model_digest.hex() == assignment.model_sha256),

@@ -121,7 +121,7 @@ def sign_member_record(home: SiteHome, config: SiteConfig, policy: Policy) -> by
 
 
 def _simulate_round(plan: Plan, layout: Layout, use: Use, quorum: int) -> RoundDescriptor:
-    sent = shrink_layout(build_update_layout(plan.algorithm, layout), plan.upload_compression)
+    sent = shrink_layout(build_update_layout(plan.algorithm, layout, 1), plan.upload_compression)
     trainable_sizes, buffer_sizes = tensor_sizes(sent, plan.aggregator)
     placeholder = hashlib.sha256().digest()
     return RoundDescriptor(

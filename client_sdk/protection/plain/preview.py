@@ -27,7 +27,7 @@ class PlainPreview:
         """Write ``update.bin`` and, if it is compressed, ``decoded.bin``, the update that the server reads from it."""
         header = write_upload(update, folder)
         if self.round and (compressor := UpdateCompressor.for_plan(self.round.plan)) is not None:
-            sent = build_update_layout(self.round.plan.algorithm, self.round.layout)
+            sent = build_update_layout(self.round.plan.algorithm, self.round.layout, 1)
             with atomic_write(folder / "decoded.bin", mode=0o600) as file:
                 file.writelines(compressor.decompress(sent, read_file(folder / "update.bin")))
         return Disclosure(header, IN_THE_CLEAR, {})

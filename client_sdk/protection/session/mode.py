@@ -86,7 +86,7 @@ class SessionProtection(SiteProtection):
             layout = await admit()
         require_maskable(assignment.algorithm, layout)
         layout = bind_round(bind_structure(layout, assignment.algorithm), assignment.training, assignment.work.round)
-        num_extras = build_update_layout(assignment.algorithm, layout).num_extras
+        num_extras = build_update_layout(assignment.algorithm, layout, assignment.work.round).num_extras
         sent = shrink_layout(layout, assignment.compression)
         num_sent = sent.num_trainable + count_shared_statistics(assignment.privacy, layout)
         local = build_local_context(

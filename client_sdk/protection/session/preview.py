@@ -56,7 +56,7 @@ class SessionPreview:
 
     def _run_session(self, update: PreviewUpdate, limits: SumPolicy) -> DryRun:
         plan, layout = self.round.plan, self.round.layout
-        num_buffers = count_averaged_buffers(plan, build_update_layout(plan.algorithm, layout))
+        num_buffers = count_averaged_buffers(plan, build_update_layout(plan.algorithm, layout, 1))
         sent = shrink_layout(layout, plan.upload_compression)
         num_values = sent.num_trainable + num_buffers
         values = update.clipped or np.frombuffer(b"".join(update.chunks), "<f4", num_values)

@@ -104,7 +104,7 @@ def run_site_half(train: Train, task: Task, received: Model, job: TrainingJob) -
         raise ConfigError(f"algorithm {algorithm.name!r} did not call SiteRound.train")
     histograms = {name: values for name, values in site.task_extras.items() if name == HISTOGRAMS}
     extras = validate_extras(
-        algorithm.name, list_uploads(job.algorithm, received.layout), {**sent.extras, **histograms}
+        algorithm.name, list_uploads(job.algorithm, received.layout, job.round), {**sent.extras, **histograms}
     )
     if sent.update_D is not None and sent.update_D.shape != received.trainable_D.shape:
         raise ConfigError(

@@ -195,7 +195,7 @@ def _diagnose(fed: Federation, round: Round, decision: CollectionDecision, repla
 
 async def _compute_ranges(fed: Federation, run: Run, round: Round, stage: CommitteeStage) -> CommitteeStage:
     ranges, sites = await compute_stage(fed, run, round, stage, combine_ranges), list(stage.uploads or ())
-    layout = build_update_layout(run.plan.algorithm, fed.layout(round.base_sha256))
+    layout = build_update_layout(run.plan.algorithm, fed.layout(round.base_sha256), round.number)
     for notice in check_ranges(run.plan, layout, ranges.saturated, ranges.coarse):
         record_notice(fed, run.id, notice, round.number)
     dropped = {sites[index]: DROPPED for index in ranges.dropped}

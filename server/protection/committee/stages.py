@@ -49,7 +49,7 @@ def open_stage(fed: Federation, run: Run, round: Round) -> CommitteeStage | None
     if committee is None or len(records) < NUM_MEMBERS:
         return None
     layout, keys = fed.layout(round.base_sha256), fed.registry.signing_keys()
-    sent = shrink_layout(build_update_layout(run.plan.algorithm, layout), run.plan.upload_compression)
+    sent = shrink_layout(build_update_layout(run.plan.algorithm, layout, round.number), run.plan.upload_compression)
     trainable_sizes, buffer_sizes = tensor_sizes(sent, run.plan.aggregator)
     weights = weigh_by_staleness(fed, run, round)
     assignment, noise_step = build_assignment(fed, run, round, Phase.TRAIN), None

@@ -31,7 +31,7 @@ async def aggregate_by_committee(fed: Federation, round: ClosedRound) -> Aggrega
     plan, number = round.run.plan, round.record.number
     layout = bind_structure(round.context.model.layout, plan.algorithm)
     stage, path = fed.committee.current(round.run.id, number), round.temporary.add("aggregate")
-    update_layout = build_update_layout(plan.algorithm, layout)
+    update_layout = build_update_layout(plan.algorithm, layout, number)
     sent = shrink_layout(update_layout, plan.upload_compression)
 
     def combine(

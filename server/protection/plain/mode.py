@@ -111,7 +111,7 @@ async def aggregate_plain(fed: Federation, round: ClosedRound) -> Aggregate:
 
 def _open_updates(fed: Federation, round: ClosedRound) -> dict[str, SiteUpdate]:
     run, context = round.run, round.context
-    layout = build_update_layout(run.plan.algorithm, context.model.layout)
+    layout = build_update_layout(run.plan.algorithm, context.model.layout, context.number)
     updates = {}
     for number, part in round.parts:
         file = open_update(run.plan, number, layout, fed.inbox.update(run.id, number, part.site))

@@ -43,7 +43,7 @@ def build_descriptor(
         ConfigError: A session parameter is out of range.
     """
     layout = bind_structure(layout, plan.algorithm)
-    num_buffers = count_averaged_buffers(plan, build_update_layout(plan.algorithm, layout))
+    num_buffers = count_averaged_buffers(plan, build_update_layout(plan.algorithm, layout, round.number))
     sent = shrink_layout(layout, plan.upload_compression)
     return build_session(
         plan,

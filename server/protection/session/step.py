@@ -49,7 +49,7 @@ def _unmask(
     def locate_upload(id: bytes) -> Path:
         return fed.inbox.update(round.run.id, number, names[id])
 
-    layout = build_update_layout(plan.algorithm, round.context.model.layout)
+    layout = build_update_layout(plan.algorithm, round.context.model.layout, number)
     sent, scale = shrink_layout(layout, plan.upload_compression), _compute_step_scale(weights, state, names)
     if session.shares_noise:
         unmasked = unmask_gradient_step(state, round, locate_upload)

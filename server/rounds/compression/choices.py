@@ -33,7 +33,7 @@ def adapt_uploads(fed: Federation, run: Run, number: int, model_sha256: str, sit
     """Choose each site's codec for plain uploads from round ``number`` on, if the plan leaves that to the server."""
     if not run.plan.adapts_uploads:
         return
-    ladder = build_upload_ladder(run.plan, build_update_layout(run.plan.algorithm, fed.layout(model_sha256)))
+    ladder = build_upload_ladder(run.plan, build_update_layout(run.plan.algorithm, fed.layout(model_sha256), number))
     for site in sorted(sites):
         _adapt(fed, run, number, UPLOADS, ladder, [site])
 
