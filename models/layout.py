@@ -273,6 +273,12 @@ def stored_bytes(tensor: TensorSpec) -> int:
     return tensor.size * (2 if dtype == "bfloat16" else np.dtype(dtype).itemsize)
 
 
+def has_statistics(layout: Layout, buffers_B: npt.NDArray[Any]) -> bool:
+    """Return whether a model has running means, such as BatchNorm's, and all of them are trained."""
+    means = [one for name, one in layout.unflatten(buffers_B, Role.BUFFER).items() if name.endswith("running_mean")]
+    return bool(means) and all(one.any() for one in means)
+
+
 def first_not_finite(values: npt.NDArray[Any]) -> int | None:
     """Return the index of the first NaN or infinity, or None."""
     flat = values.reshape(-1)

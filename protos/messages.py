@@ -711,6 +711,7 @@ class StudyProposal:
     best_numbering: str = ""  # among the reviews so far
     base_state: ProposalText = field(default="", repr=False)  # the fingerprints of the frozen base
     scale: tuple[float, ...] = field(default=(), repr=False, kw_only=True)  # of the initial model, if it has one
+    has_statistics: bool = field(default=False, kw_only=True)  # the initial model's BatchNorm layers are trained
     changes_sites: bool = False  # an exact query has other sites than the earlier ones
     adds_site: bool = False  # an exact result on its columns has almost the same sites, but not the recipient
     seats_server: bool = False  # the roster names the server for the committee

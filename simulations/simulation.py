@@ -193,7 +193,7 @@ def run(
         for task in filter(None, map(find_torch_task, admitted.values())) if initial.layout.base_state else ():
             raise_difference(task.compare_base(initial.layout.base_state))
     with use_labels(labels):
-        require_sound_tasks(plan, admitted)
+        require_sound_tasks(plan, admitted, initial)
         if plan.evaluation.every and any(map(find_torch_task, admitted.values())):
             from .task_split import divide_shared_test_sets  # needs PyTorch
 

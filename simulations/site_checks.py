@@ -16,6 +16,8 @@ from ..client_sdk.tasks.survey import find_equal_rows
 from ..client_sdk.trainer.call import NO_CONTROL
 from ..client_sdk.trainer.task_calls import JobSettings, ListDoubts
 from ..core.notice import Notice
+from ..models.layout import has_statistics
+from ..models.modelfile import Model
 from ..plan import Plan
 from ..planning.defences import describe_non_private, refuse_without_dp_sgd
 from ..planning.ported_training import TrainingChanges, build_notices, describe_ported, list_changes
@@ -31,9 +33,9 @@ def require_private_tasks(plan: Plan, tasks: Mapping[str, Task]) -> None:
             raise refuse_without_dp_sgd(kind)
 
 
-def require_sound_tasks(plan: Plan, tasks: Mapping[str, Task]) -> None:
+def require_sound_tasks(plan: Plan, tasks: Mapping[str, Task], initial: Model) -> None:
     """Raise the ConfigError with which a site's approval of the run would fail."""
-    search = FindFaults.for_plan(plan)
+    search = FindFaults.for_plan(plan, has_statistics=has_statistics(initial.layout, initial.buffers_B))
     for number, (site, task) in enumerate(tasks.items()):
         faults = replace(search, compares_batches=not number).perform(task, NO_CONTROL)
         if "dp-sgd" in faults:  # a rehearsal that fails knows the cause better

@@ -21,6 +21,7 @@ from ..data.people.copies import choose_row_rule
 from ..policy.code_approval import load_policy
 from ..storage.home import SiteHome
 from ..studies.overview import Study
+from ..studies.review_notes import read_notes
 from ..studies.surveys import Scope, list_scopes
 from ..task import Task, get_privacy_unit
 from ..tasks.column_check import describe_padding
@@ -34,16 +35,18 @@ class FindFaults(Call[dict[Scope, str]]):
 
     Attributes:
         compares_batches: Whether to run the checks that depend more on the task's code than on its records.
+        has_statistics: Whether the run starts from a model whose BatchNorm layers are trained.
     """
 
     scopes: tuple[Scope, ...] = ("evaluation", "training", "dp-sgd")
     parameters: dict[str, Any] = field(default_factory=dict)
     compares_batches: bool = True
+    has_statistics: bool = False
 
     @classmethod
-    def for_plan(cls, plan: Plan, split: str = "check") -> Self:
+    def for_plan(cls, plan: Plan, split: str = "check", *, has_statistics: bool = False) -> Self:
         """Return the search that a plan needs on a dataset with this ``split``."""
-        return cls(list_scopes(plan, split), plan.training.parameters)
+        return cls(list_scopes(plan, split), plan.training.parameters, has_statistics=has_statistics)
 
     def perform(self, task: Task, control: Control) -> dict[Scope, str]:
         searches = {
@@ -92,7 +95,9 @@ class FindFaults(Call[dict[Scope, str]]):
             return ""
         from ..trainer.example_scan import describe_training_fault  # imports torch
 
-        return describe_training_fault(torch_task, compares_batches=self.compares_batches)
+        return describe_training_fault(
+            torch_task, compares_batches=self.compares_batches, has_statistics=self.has_statistics
+        )
 
 
 def _describe_records(task: Task, _control: Control) -> str:
@@ -132,6 +137,7 @@ def require_sound_records(home: SiteHome, study: Study) -> None:
     if plan is None or study.spent_epsilon:
         return
     policy = load_policy(home, keep_copies=False)
-    search = FindFaults.for_plan(plan, policy.limits_of(policy.dataset_of(plan.task)).split)
+    split, notes = policy.limits_of(policy.dataset_of(plan.task)).split, read_notes(home, study.runs[-1])
+    search = FindFaults.for_plan(plan, split, has_statistics=notes.has_statistics)
     if search.scopes and (faults := try_again(home, plan.task, search)):
         raise refuse_faults(plan.task, "this site", faults)

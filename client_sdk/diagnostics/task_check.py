@@ -19,7 +19,7 @@ from ...core.class_names import get_run_labels, use_labels
 from ...core.parameters import use_parameters
 from ...errors import ConfigError, FoedusError
 from ...models.head_only import freeze_body, use_form
-from ...models.layout import Layout
+from ...models.layout import Layout, has_statistics
 from ...models.modelfile import Model
 from ...models.site_state import SiteState
 from ...plan import DEFAULT_MIN_SITES, Plan
@@ -204,7 +204,11 @@ def _check_run(
                 _check_augmentation(report, torch_task, job)
     if job.privacy is None or report.dp_sgd is not None:
         with use_labels(initial.layout.labels):
-            for fault in FindFaults.for_plan(plan).perform(task, NO_CONTROL).values():
+            for fault in (
+                FindFaults.for_plan(plan, has_statistics=has_statistics(initial.layout, initial.buffers_B))
+                .perform(task, NO_CONTROL)
+                .values()
+            ):
                 report.add("approval", fault, ok=False)
         with report.attempt("training"):
             report.findings.append(_check_training(task, plan, initial, job))

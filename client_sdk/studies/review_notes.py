@@ -25,6 +25,7 @@ class ReviewNotes:
     changes: TrainingChanges = field(default_factory=TrainingChanges)
     labels_json: str = ""
     failure: str = ""  # how the task crashed in the latest review
+    has_statistics: bool = False  # see ``StudyProposal``
 
 
 def save_notes(home: SiteHome, run: str, notes: ReviewNotes) -> None:

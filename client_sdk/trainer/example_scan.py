@@ -40,6 +40,7 @@ from ..training.rng import isolated_randomness
 from ..training.schedule import Indices
 from ..training.standardize import list_layers, substitute_outputs
 from .batch_effects import describe_batch_effect
+from .batch_norm import describe_batch_norm
 
 _SPREAD = 256  # examples that are tried first, from all over the dataset
 _AT_ONCE = 16  # the most examples between two looks at the clock
@@ -105,7 +106,7 @@ class ExampleScan:
         )
 
 
-def describe_training_fault(task: TorchTask, *, compares_batches: bool) -> str:
+def describe_training_fault(task: TorchTask, *, compares_batches: bool, has_statistics: bool = False) -> str:
     """Return why DP-SGD would learn a wrong model from the training set, and the fix, or ""."""
     module, device = task.fresh(), task.checked_device
     with ExitStack() as stack:
@@ -117,6 +118,8 @@ def describe_training_fault(task: TorchTask, *, compares_batches: bool) -> str:
             scan = scan_training_set(task, module, _MOST_SECONDS, _MOST)
         if scan is None or not scan.num_tried:
             return ""
+        if not has_statistics and (unnormalized := describe_batch_norm(task, module)):
+            return unnormalized
         if (
             (dropped := scan.describe_dropped())
             or not compares_batches

@@ -329,7 +329,7 @@ class ServerMessage(_message.Message):
     def __init__(self, welcome: _Optional[_Union[Welcome, _Mapping]] = ..., assignment: _Optional[_Union[Assignment, _Mapping]] = ..., release: _Optional[_Union[Release, _Mapping]] = ..., secure: _Optional[_Union[SecureMessage, _Mapping]] = ..., question: _Optional[_Union[Question, _Mapping]] = ..., parcel_waits: _Optional[_Union[ParcelWaits, _Mapping]] = ..., roster: _Optional[bytes] = ..., lost: _Optional[_Union[Delivery, _Mapping]] = ..., watermark: _Optional[_Union[Watermark, _Mapping]] = ..., committee_request: _Optional[_Union[CommitteeRequest, _Mapping]] = ..., committee_release: _Optional[_Union[CommitteeRelease, _Mapping]] = ..., keys_in_use: _Optional[_Union[KeysInUse, _Mapping]] = ..., schema_request: _Optional[_Union[SchemaRequest, _Mapping]] = ..., split_request: _Optional[_Union[SplitRequest, _Mapping]] = ..., receipt: _Optional[_Union[InlineReceipt, _Mapping]] = ..., study_proposal: _Optional[_Union[StudyProposal, _Mapping]] = ..., study_end: _Optional[_Union[StudyEnd, _Mapping]] = ..., review_request: _Optional[_Union[ReviewRequest, _Mapping]] = ..., study_status: _Optional[_Union[StudyStatus, _Mapping]] = ..., ledger_receipt: _Optional[_Union[LedgerReceipt, _Mapping]] = ..., ping: _Optional[_Union[Ping, _Mapping]] = ..., following: _Optional[_Iterable[_Union[ServerMessage, _Mapping]]] = ...) -> None: ...
 
 class StudyProposal(_message.Message):
-    __slots__ = ("run", "request_json", "is_query", "num_sites", "tabular_json", "signatures", "asks_review", "model_sha256", "rounds_done", "calibrated_rounds", "labels_json", "best_numbering", "base_state", "scale", "changes_sites", "adds_site", "seats_server", "members")
+    __slots__ = ("run", "request_json", "is_query", "num_sites", "tabular_json", "signatures", "asks_review", "model_sha256", "rounds_done", "calibrated_rounds", "labels_json", "best_numbering", "base_state", "scale", "has_statistics", "changes_sites", "adds_site", "seats_server", "members")
     RUN_FIELD_NUMBER: _ClassVar[int]
     REQUEST_JSON_FIELD_NUMBER: _ClassVar[int]
     IS_QUERY_FIELD_NUMBER: _ClassVar[int]
@@ -344,6 +344,7 @@ class StudyProposal(_message.Message):
     BEST_NUMBERING_FIELD_NUMBER: _ClassVar[int]
     BASE_STATE_FIELD_NUMBER: _ClassVar[int]
     SCALE_FIELD_NUMBER: _ClassVar[int]
+    HAS_STATISTICS_FIELD_NUMBER: _ClassVar[int]
     CHANGES_SITES_FIELD_NUMBER: _ClassVar[int]
     ADDS_SITE_FIELD_NUMBER: _ClassVar[int]
     SEATS_SERVER_FIELD_NUMBER: _ClassVar[int]
@@ -362,11 +363,12 @@ class StudyProposal(_message.Message):
     best_numbering: str
     base_state: str
     scale: _containers.RepeatedScalarFieldContainer[float]
+    has_statistics: bool
     changes_sites: bool
     adds_site: bool
     seats_server: bool
     members: bytes
-    def __init__(self, run: _Optional[str] = ..., request_json: _Optional[str] = ..., is_query: bool = ..., num_sites: _Optional[int] = ..., tabular_json: _Optional[str] = ..., signatures: _Optional[bytes] = ..., asks_review: bool = ..., model_sha256: _Optional[str] = ..., rounds_done: _Optional[int] = ..., calibrated_rounds: _Optional[int] = ..., labels_json: _Optional[str] = ..., best_numbering: _Optional[str] = ..., base_state: _Optional[str] = ..., scale: _Optional[_Iterable[float]] = ..., changes_sites: bool = ..., adds_site: bool = ..., seats_server: bool = ..., members: _Optional[bytes] = ...) -> None: ...
+    def __init__(self, run: _Optional[str] = ..., request_json: _Optional[str] = ..., is_query: bool = ..., num_sites: _Optional[int] = ..., tabular_json: _Optional[str] = ..., signatures: _Optional[bytes] = ..., asks_review: bool = ..., model_sha256: _Optional[str] = ..., rounds_done: _Optional[int] = ..., calibrated_rounds: _Optional[int] = ..., labels_json: _Optional[str] = ..., best_numbering: _Optional[str] = ..., base_state: _Optional[str] = ..., scale: _Optional[_Iterable[float]] = ..., has_statistics: bool = ..., changes_sites: bool = ..., adds_site: bool = ..., seats_server: bool = ..., members: _Optional[bytes] = ...) -> None: ...
 
 class ReviewRequest(_message.Message):
     __slots__ = ("id", "plan_json", "num_sites", "model_sha256", "queries_json")

@@ -15,6 +15,7 @@ from ...core import extensions
 from ...core.class_names import format_names
 from ...core.configuration import validate_json
 from ...errors import FoedusError
+from ...models.layout import Role, has_statistics
 from ...plan import STORED
 from ...privacy.secagg.parameters.colluders import MIN_HONEST
 from ...protos.bounds import MAX_QUERY_BYTES, require_size
@@ -175,6 +176,7 @@ def _propose_run(fed: Federation, run: Run, sessions: list[LiveSession]) -> None
             labels_json=format_names(fed.studies.find_labels(run.id)),
             base_state=fed.studies.find_base_state(run.id),
             scale=_read_scale(fed, run.initial_sha256) or _read_scale(fed, model_sha256),
+            has_statistics=_has_statistics(fed, run.initial_sha256),
             best_numbering=_find_best_numbering(fed, run),
         )
 
@@ -197,6 +199,13 @@ def _read_scale(fed: Federation, model_sha256: str) -> tuple[float, ...]:
         if not model.layout.needs_scale:
             return tuple(model.read_scale().tolist())
     return ()
+
+
+def _has_statistics(fed: Federation, model_sha256: str) -> bool:
+    with suppress(FoedusError):  # as for the scale
+        model = fed.model_file(model_sha256)
+        return has_statistics(model.layout, model.vector(Role.BUFFER))
+    return False
 
 
 def _seats_server(fed: Federation) -> bool:

@@ -138,7 +138,7 @@ class Assessor:
             rounds = request.rounds_done, request.rounds_trained, request.calibrated_rounds
             failure = read_notes(self.budgets.home, run).failure  # until this review has ended
             notes = ReviewNotes(traits, message.model_sha256, *rounds, changes, message.labels_json, failure)
-            save_notes(self.budgets.home, run, notes)
+            save_notes(self.budgets.home, run, replace(notes, has_statistics=message.has_statistics))
             prepare_review(ColumnStore(self.budgets.home, run), task, message.scale, plan.training.parameters)
         numbering = ""
         if not any(one.scope == "study" for one in objections):

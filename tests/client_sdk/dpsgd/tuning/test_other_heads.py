@@ -6,6 +6,7 @@ import foedus
 import numpy as np
 import pytest
 import torch
+from foedus.algorithms.tuning.direction import Tuning
 from foedus.algorithms.tuning.recipe import Body, choose_settings, divide_sensitivity
 from foedus.client_sdk.dpsgd.tuning.centring import centre_layers
 from foedus.client_sdk.task import TrainingJob
@@ -99,7 +100,7 @@ def test_adapters_train_with_a_head_without_a_bias():
 def test_centring_keeps_a_convolutions_output_at_every_position():
     model, images = nn.Conv2d(3, 3, 1), torch.randn(2, 3, 3, 3)
     expected = model(images)
-    assert centre_layers(model, {Layer("weight", "bias", 3): np.arange(3, dtype=np.float32)})
+    assert centre_layers(model, Tuning({}, {Layer("weight", "bias", 3): np.arange(3, dtype=np.float32)}))
     torch.testing.assert_close(model(images), expected)
 
 
