@@ -376,8 +376,7 @@ def _fold(round: ServerRound, layout: Layout, scales: Scales) -> tuple[Vector, T
     if HISTOGRAMS not in round.extras:
         round.notify("Round 1 was lost, so raw columns and small targets stay unscaled. For them, submit a new run.")
         return None
-    residual = 2 * scales.loss_scale.first_reach if scales.loss_scale else 0.0  # as for a squared error
-    if (folded := fold_scales(round, layout, round.extras[HISTOGRAMS], residual)) is None:
+    if (folded := fold_scales(round, layout, round.extras[HISTOGRAMS], scales)) is None:
         return None
     update_D = ((folded[0] - round.received_D) / round.server_learning_rate).astype(np.float32)
     noise_1 = np.array(_read_noise(round.extras)[:1], np.float32)

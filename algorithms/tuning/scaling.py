@@ -3,13 +3,13 @@
 The weights always apply to raw values. A first layer with the weight W trains like one with the weight W · scale on
 standardised inputs. See docs/design/scaling.md.
 
-Shape suffixes: D trainable values, I inputs and O outputs of a layer, E the histograms of all columns.
+Shape suffixes: D trainable values, I inputs and O outputs of a layer, E all histograms, H bins, K coarse bins.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from typing import NamedTuple
 
 import numpy as np
 
@@ -17,35 +17,58 @@ from ...models.layout import Layout
 from ...models.structure import Layer, find_structure
 from ..interface import ServerRound, Vector
 from ..scaling.comparison import MAX_LISTED, MOST_NOISE
-from ..scaling.histograms import NUM_BINS, Estimate, list_estimates
+from ..scaling.histograms import _COARSE, _FINE, _FLAGS, _LOWEST_POWER, NUM_BINS, Mask, list_estimates
 from .direction import Tuning, apply_centres, view_tensors
 from .initial_head import looks_untrained
-from .statistics import Floats
+from .statistics import Floats, Scales
 
 # Centring and the step lengths cope with columns and targets within these limits.
-LARGEST_COLUMN, SMALLEST_COLUMN, WIDEST_RATIO = 6.0, 1 / 32, 6.0
+LARGE_VALUE, MOST_LARGE_VALUES = 8.0, 0.03  # at most 1/64 of a standardised column is that large
+SMALLEST_COLUMN, WIDEST_RATIO = 1 / 32, 6.0
 SMALLEST_TARGET = 0.2
 _LEAST_MISFIT = 1.5  # of the initial outputs, in scales of the targets; the best constant has 1
-_MOST_DOUBT = 36.0  # noise cuts off the tails, so a column may look narrower than this times its squared noise
+_SIGNIFICANT, _LONGEST_TAIL = 4.5, 64.0  # a bin's least count in deviations, and its largest value in column sizes
+_MOSTLY = 0.75
+_POWERS = 4.0 ** (_LOWEST_POWER + np.arange(_COARSE.size // 2))
+_VALUES_K = np.concatenate([[0, 1], _POWERS, -_POWERS])  # the flags, and the middles of the coarse bins
+
+
+class Columns(NamedTuple):
+    """The centres and scales of columns, whether they show above the noise, and their shares of large values and 0."""
+
+    centres_I: Floats
+    scales_I: Floats
+    is_known_I: Mask
+    large_I: Floats
+    zeros_I: Floats
 
 
 def fold_scales(
-    round: ServerRound, layout: Layout, histograms_E: Vector, residual: float
+    round: ServerRound, layout: Layout, histograms_E: Vector, first: Scales
 ) -> tuple[Floats, Tuning] | None:
     """Return the initial weights for the measured scales with the settings that remain, or None if all suits already.
 
     Args:
-        residual: The typical distance of the initial model's outputs from the targets.
+        first: The estimates from the gradients of round 1.
     """
     structure, weights_D = find_structure(layout), round.received_D.astype(np.float64)
-    estimates = list_estimates(histograms_E.astype(np.float64).reshape(-1, NUM_BINS))[: structure.num_measured]
-    num_inputs = structure.num_measured - structure.num_targets
+    columns, count = estimate_spreads(histograms_E), structure.num_measured - structure.num_targets
+    inputs, targets = (
+        Columns(*(one[part] for one in columns)) for part in np.s_[:count, count : structure.num_measured]
+    )
     views, centres = view_tensors(layout, weights_D), {layer: np.zeros(layer.width) for layer in structure.layers}
     scales, changes = {}, []
-    if (layer := structure.scaled) and (found := _choose_columns(round, estimates[:num_inputs], layer, views)):
-        centres[layer], scales[layer] = found
-        changes.append(f"the {num_inputs} inputs of {layer.weight}")
-    if (head := structure.head) and _shrink_head(estimates[num_inputs:], head, views, residual):
+    if (layer := structure.scaled) and (scales_I := _choose_scales(round, inputs, layer, views)) is not None:
+        centres[layer], scales[layer] = inputs.centres_I / scales_I, scales_I
+        changes.append(f"the {count} inputs of {layer.weight}")
+    if layer and not inputs.is_known_I.all() and np.abs(first.centres[layer]).max() > LARGE_VALUE:
+        hidden = np.flatnonzero(~inputs.is_known_I).tolist()
+        round.notify(
+            f"The noise hides the scale of {len(hidden)} of the {count} inputs of {layer.weight}, such as "
+            f"{hidden[:MAX_LISTED]}, so they may not be learned. Put foedus.Standardize first in the model."
+        )
+    residual = 2 * first.loss_scale.first_reach if first.loss_scale else 0.0  # as for a squared error
+    if structure.head and structure.num_targets and _shrink_head(targets, structure.head, views, residual):
         changes.append("the targets")
     if not changes:
         return None
@@ -54,48 +77,59 @@ def fold_scales(
     return apply_centres(layout, tuning, weights_D), tuning
 
 
-def _choose_columns(
-    round: ServerRound, estimates: Sequence[Estimate], layer: Layer, views: dict[str, Floats]
-) -> tuple[Floats, Floats] | None:
-    """Return the centres in units of the scales, and the scales. Return None unless a new layer needs them."""
-    centres_I, scales_I, lows_I, highs_I, noises_I = np.array(estimates).T
+def estimate_spreads(histograms_E: Vector | Floats) -> Columns:
+    """Return the estimates of ``Standardize``, but no scale below the deviation that the coarse bins show.
+
+    That layer compresses a column's tails. A linear one cannot, so too small a scale would drown the other columns.
+    """
+    counts_IH = histograms_E.astype(np.float64).reshape(-1, NUM_BINS)
+    centres_I, scales_I, *_, noises_I = np.array(list_estimates(counts_IH)).T
+    counts_IK = counts_IH[:, : _COARSE.start + _COARSE.size]
+    is_real_IK = counts_IK > _SIGNIFICANT * np.quantile(np.abs(counts_IK), 0.8) / 1.28
+    is_real_IK &= np.abs(_VALUES_K) <= _LONGEST_TAIL * np.hypot(centres_I, scales_I)[:, None]
+    shares_IK = is_real_IK * np.hstack([_FLAGS.read(counts_IH), _COARSE.read(counts_IH)])
+    totals_I = np.maximum(shares_IK.sum(axis=1), 1e-100)
+    shares_IK /= totals_I[:, None]
+    gaps_IK = centres_I[:, None].clip(*np.sort([_VALUES_K / 2, _VALUES_K * 2], axis=0)) - centres_I[:, None]
+    distances_IK = np.minimum(2 * np.abs(gaps_IK), np.abs(_VALUES_K - centres_I[:, None]))
+    least_I = np.sqrt((shares_IK * distances_IK**2).sum(axis=1))
+    # If nearly all values are equal, the estimate may describe the noise beside them.
+    is_flag_I = (_FINE.read(counts_IH).max(axis=1) > _MOSTLY * totals_I) & (4 * scales_I < np.abs(centres_I))
+    least_I = np.maximum(least_I, is_flag_I * np.maximum(1, np.abs(centres_I) / 4))
     is_known_I = (scales_I > 0) & (noises_I < MOST_NOISE)
-    scales_I = np.maximum(scales_I, _MOST_DOUBT * noises_I**2 * np.abs(centres_I))
-    # The quantiles leave out a standardised rare flag, whose few large values set its scale.
-    sizes_I = np.minimum(np.hypot(centres_I, scales_I), np.maximum(-lows_I, highs_I)) * is_known_I
-    widest = np.max(np.minimum(scales_I, highs_I - lows_I) * is_known_I)
-    is_narrow = (WIDEST_RATIO * scales_I < widest)[is_known_I].any() or 0 < widest < SMALLEST_COLUMN
-    if sizes_I.max() <= LARGEST_COLUMN and not is_narrow:
+    large_I = shares_IK @ (np.abs(_VALUES_K) > LARGE_VALUE)
+    return Columns(centres_I, np.maximum(scales_I, least_I), is_known_I, large_I, shares_IK[:, 0])
+
+
+def _choose_scales(round: ServerRound, inputs: Columns, layer: Layer, views: dict[str, Floats]) -> Floats | None:
+    """Return the scales of a new layer's inputs, or None if it needs none."""
+    centres_I, scales_I, is_known_I, large_I, zeros_I = inputs
+    widest = float(np.max(scales_I * is_known_I))
+    is_narrow_I = is_known_I & (WIDEST_RATIO * scales_I < min(1.0, widest)) & (zeros_I < 0.5)  # not a dark pixel
+    is_narrow_I &= (centres_I < -1) | (centres_I > -scales_I)  # most of a standardised skewed column lies in between
+    if np.max(large_I * is_known_I) > MOST_LARGE_VALUES or 0 < widest < SMALLEST_COLUMN:
+        scales_I = np.where(is_known_I, scales_I, np.maximum(scales_I, widest))  # or one could drown all others
+    elif is_narrow_I.any():
+        scales_I = np.where(is_narrow_I, scales_I / min(1.0, widest), 1.0)
+    else:
         return None
     if not _is_new(layer, views):
         round.inform(f"The inputs of {layer.weight} are not standardised. It seems to be trained, and stays as it is.")
         return None
-    if not is_known_I.all():
-        hidden = np.flatnonzero(~is_known_I)
-        round.notify(
-            f"The noise hides the scale of {len(hidden)} of the {layer.width} inputs of {layer.weight}, such as "
-            f"{hidden[:MAX_LISTED].tolist()}, so they may not be learned. Put foedus.Standardize first in the model."
-        )
-    # With too small a scale, one hidden column would drown all others.
-    scales_I = np.where(is_known_I, scales_I, np.maximum(scales_I, scales_I[is_known_I].max()))
-    return centres_I / scales_I, scales_I
+    return scales_I
 
 
-def _shrink_head(estimates: Sequence[Estimate], head: Layer, views: dict[str, Floats], residual: float) -> bool:
+def _shrink_head(targets: Columns, head: Layer, views: dict[str, Floats], residual: float) -> bool:
     """Give a new head the mean and the scale of small targets. Several share one scale, as the loss weights them."""
-    if not estimates or not _is_new(head, views):
+    scale, weight_OI = math.sqrt(np.mean(targets.scales_I**2)), views[head.weight]
+    if not targets.is_known_I.all() or scale >= SMALLEST_TARGET or not _is_new(head, views):
         return False
-    centres_O, scales_O, *_, noises_O = np.array(estimates).T
-    scale = math.sqrt(np.mean(scales_O**2))
-    if not scales_O.all() or noises_O.max() >= MOST_NOISE or scale >= SMALLEST_TARGET:
-        return False
-    weight_OI = views[head.weight]
     if len(views) == 2:  # round 1 has measured a linear model without its weight
         residual = float(np.linalg.norm(weight_OI))
     if weight_OI.any() and residual < _LEAST_MISFIT * scale:
         return False
     weight_OI *= scale
-    views[head.bias][:] = centres_O
+    views[head.bias][:] = targets.centres_I
     return True
 
 

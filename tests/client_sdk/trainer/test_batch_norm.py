@@ -6,6 +6,7 @@ import foedus
 import pytest
 import torch
 from foedus.client_sdk.diagnostics.example_trial import FindFaults
+from foedus.client_sdk.losses import ClassificationLoss
 from foedus.client_sdk.trainer.call import NO_CONTROL
 from foedus.client_sdk.training.conversion import module_to_model
 from foedus.errors import ConfigError
@@ -29,7 +30,7 @@ def pretrained():
 
 def make_task(model, images=HOUNSFIELD):
     data = TensorDataset(images, LABELS)
-    return foedus.TorchTask(name="a", model=model, loss=foedus.ClassificationLoss(), train_data=lambda: data)
+    return foedus.TorchTask(name="a", model=model, loss=ClassificationLoss(), train_data=lambda: data)
 
 
 def find_faults(task):

@@ -25,6 +25,7 @@ from foedus.planning.resolver import resolve
 from foedus.simulations.inprocess.cohort import make_job
 from foedus.simulations.inprocess.executors import SynchronousExecutor
 from replay import record_round
+from sklearn.datasets import load_digits
 from sklearn.linear_model import LogisticRegression
 from sklearn.metrics import log_loss, r2_score
 from torch import nn
@@ -39,7 +40,7 @@ SCORES = HIDDEN @ torch.tensor([1.5, 0.5, -1.2, 0.4])
 LABELS = torch.bernoulli(torch.sigmoid(SCORES - 1), generator=GENERATOR)[:, None]
 UNIT_TARGETS = SCORES[:, None] / 2 + 0.3 * ERRORS[:, :1]
 DENSITIES = 0.9 + 0.012 * UNIT_TARGETS
-SITES, NEW = {"large": slice(0, 1300), "middle": slice(1300, 1900), "small": slice(1900, 2200)}, slice(2200, None)
+SITES, NEW = {"large": slice(0, 700), "middle": slice(700, 1100), "small": slice(1100, 1300)}, slice(1300, None)
 
 
 def network(inputs=4, outputs=1, *, bias=True):
@@ -57,7 +58,9 @@ def regress(model, batch):
 def make_tasks(model=network, loss=classify, inputs=RAW, targets=LABELS, sites=SITES):
     def make(rows):
         data = TensorDataset(inputs[rows], targets[rows])
-        return foedus.TorchTask(name="a", model=model, loss=loss, train_data=lambda: data, person=False)
+        return foedus.TorchTask(
+            name="a", model=model, loss=loss, train_data=lambda: data, person=False, public_preprocessing=True
+        )
 
     return {site: make(rows) for site, rows in sites.items()}
 
@@ -77,13 +80,13 @@ def measure(tasks, initial=None):
 
 def predict(tasks, build, inputs, **keys):
     """Train with the default plan, and predict with a new module of the user's class."""
-    module = build()
-    module.load_state_dict(tasks["large"].load_module(foedus.simulate(tasks, **keys).model).state_dict(), strict=True)
+    module, history = build(), foedus.simulate(tasks, {"name": "a", "task": "a"} | keys)
+    module.load_state_dict(tasks["large"].load_module(history.model).state_dict(), strict=True)
     return module(inputs[NEW]).detach()
 
 
 def check_risks(logits):
-    pooled = LogisticRegression().fit(HIDDEN[:2200], LABELS[:2200, 0]).predict_proba(HIDDEN[NEW])
+    pooled = LogisticRegression().fit(HIDDEN[:1300], LABELS[:1300, 0]).predict_proba(HIDDEN[NEW])
     assert log_loss(LABELS[NEW], logits.sigmoid()) < log_loss(LABELS[NEW], pooled) + 0.04
 
 
@@ -127,9 +130,7 @@ def pretrain(inputs=RAW, targets=LABELS, loss=classify):
 
 
 def frozen():
-    model = network()
-    model[0].requires_grad_(False)
-    return model
+    return nn.Sequential(nn.Linear(4, 4).requires_grad_(False), network())
 
 
 def draw_sparse():
@@ -137,7 +138,7 @@ def draw_sparse():
 
 
 def draw_images():
-    return (HIDDEN @ torch.rand(4, 36, generator=GENERATOR) / 6 + 0.4).clamp(0, 1).view(-1, 1, 6, 6)
+    return torch.tensor(load_digits().images[:, None] / 16, dtype=torch.float32)
 
 
 def standardize(columns):
@@ -145,15 +146,16 @@ def standardize(columns):
 
 
 def convolutional():
-    return nn.Sequential(nn.Conv2d(1, 2, 3), nn.ReLU(), nn.Flatten(), network(32))
+    return nn.Sequential(nn.Conv2d(1, 2, 3), nn.ReLU(), nn.Flatten(), network(72))
 
 
 UNCHANGED = {
     "standardised": lambda: {"inputs": HIDDEN},
     "standardised flags": lambda: {"inputs": standardize(torch.cat([HIDDEN[:, :2], HIDDEN[:, 2:] > 2.3], 1))},
+    "standardised costs": lambda: {"inputs": standardize(torch.cat([HIDDEN[:, :3], (2 * HIDDEN[:, 3:]).exp()], 1))},
     "one-hot": lambda: {"model": lambda: network(20), "inputs": draw_sparse()},
     "wide": lambda: {"model": lambda: network(300), "inputs": 10 * draw_sparse().repeat(1, 15)},
-    "flat images": lambda: {"model": lambda: nn.Sequential(nn.Flatten(), network(36)), "inputs": draw_images()},
+    "flat images": lambda: {"model": lambda: nn.Sequential(nn.Flatten(), network(64)), "inputs": draw_images()},
     "convolution": lambda: {"model": convolutional, "inputs": 255 * draw_images()},
     "no bias": lambda: {"model": lambda: nn.Sequential(nn.Linear(4, 4, bias=False), network())},
     "frozen": lambda: {"model": frozen},
@@ -197,9 +199,16 @@ def test_a_warm_start_keeps_its_weights(data):
 def test_a_new_layer_gets_the_weights_for_standardised_inputs(model):
     modules = measure(make_tasks(model))
     before, after = (next(one for one in module.modules() if type(one) is nn.Linear) for module in modules)
-    np.testing.assert_allclose((before.weight / after.weight)[0].tolist(), [*SCALES, 1, 1, 1][: after.in_features], 0.4)
+    expected = functional.pad(SCALES, (0, after.in_features - 4), value=1)
+    assert (before.weight / after.weight / expected).log2().abs().max() < 1.2
     at_centre = after(functional.pad(CENTRES, (0, after.in_features - 4)))
     torch.testing.assert_close(at_centre, before.bias, atol=0.3, rtol=0)
+
+
+def test_only_the_narrow_one_among_standardised_columns_is_scaled():
+    before, after = measure(make_tasks(inputs=torch.cat([HIDDEN[:, :3], RAW[:, 2:3]], 1)))
+    torch.testing.assert_close(after[0].weight[:, :3], before[0].weight[:, :3])
+    torch.testing.assert_close(after[0].weight[:, 3], before[0].weight[:, 3] / 0.005, atol=0, rtol=0.5)
 
 
 @pytest.mark.parametrize(
@@ -263,8 +272,9 @@ def test_one_record_moves_the_histograms_by_at_most_one():
     def release(first):
         tasks = make_tasks(lambda: Remembering(*network()), regress, RAW, DENSITIES, {"a": slice(first, 40)})
         job = make_job(plan, 1, "a")
-        result, ((exact, deviation, _), _) = record_round(tasks["a"], tasks["a"].initial(0), job)
-        assert deviation >= tasks["a"].private_terms(job).histograms.noise_multiplier
+        event = tasks["a"].private_terms(job).histograms
+        result, ((exact, deviation, _), *_) = record_round(tasks["a"], tasks["a"].initial(0), job)
+        assert deviation >= event.noise_multiplier
         assert result.extras[HISTOGRAMS].size == exact.numel()
         return exact
 
@@ -340,4 +350,4 @@ def test_a_head_without_a_bias_predicts_a_rare_risk():
         return network(bias=False)
 
     logits = predict(make_tasks(build, inputs=HIDDEN, targets=labels), build, HIDDEN)
-    assert 1 / 1.5 < logits.sigmoid().mean() / labels[:2200].mean() < 1.5
+    assert 1 / 1.5 < logits.sigmoid().mean() / labels[:1300].mean() < 1.5
