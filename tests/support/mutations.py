@@ -117,6 +117,18 @@ MUTATIONS = {
         "noisy_FH.numpy()",
         "sum_FH",
     ),
+    "scales-carry-state": Mutation(
+        "ScaleReader.compute_loss",
+        "test_one_record_moves_the_histograms_by_at_most_one",
+        "self._state.restore()",
+        "pass",
+    ),
+    "rescaled-warm-start": Mutation(
+        "tuning.scaling._choose_scales", "test_a_warm_start_keeps_its_weights", "not _is_new(layer, views)", "False"
+    ),
+    "unnormalized-batch-norm": Mutation(
+        "describe_batch_norm", "test_a_needed_batch_norm_is_refused_with_its_replacement", "size > LARGEST", "False"
+    ),
     "formula-evades-cell-size": Mutation("derived.list_formulas", "test_min_cell_size_rules_out_a_formula"),
     "similar-subgroups": Mutation("flow_checks.check_flow", "test_subgroups_that_differ_by_one_person_are_refused"),
     "small-subgroup-difference": Mutation(
