@@ -41,7 +41,7 @@ log = logging.getLogger(__name__)
 def take_step(method: DpSgd, layout: Layout, job: TrainingJob) -> Iterator[None]:
     """Compute a tuned run's statistics, and a noisy gradient. See ``TakeStep``."""
     if method.terms.measurement is not None:
-        tuning = RoundTuning(method.terms, layout, job)
+        tuning = RoundTuning(method.terms, layout, replace(job, broadcast={}))  # no value of the server's
         tuning.centre(method.module, method.ranks.centred_layer)
         tuning.finish(method)
         yield

@@ -124,7 +124,7 @@ MUTATIONS = {
         "pass",
     ),
     "rescaled-warm-start": Mutation(
-        "tuning.scaling._choose_scales", "test_a_warm_start_keeps_its_weights", "not _is_new(layer, views)", "False"
+        "scaling._choose_scales", "test_a_warm_start_keeps_its_weights", "not _is_new(layer, views)", "False"
     ),
     "unnormalized-batch-norm": Mutation(
         "describe_batch_norm", "test_a_needed_batch_norm_is_refused_with_its_replacement", "size > LARGEST", "False"

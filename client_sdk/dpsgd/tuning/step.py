@@ -42,7 +42,7 @@ class RoundTuning:
     def __init__(self, terms: DpSgdParameters, layout: Layout, job: TrainingJob) -> None:
         self._terms, self._structure = terms, find_structure(layout.with_structure(job.structure))
         tuning = _no_tuning(self._structure)
-        if terms.trains or (job.round > 1 and job.broadcast):
+        if terms.trains or job.broadcast:
             tuning = read_tuning(self._structure, job.broadcast)
         if terms.trains and not tuning.groups:
             raise ConfigError("the server sent no clip norms for a round that trains", hint="submit the plan again")
