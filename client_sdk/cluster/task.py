@@ -173,7 +173,9 @@ class ClusterTask:
             )
             result = self._complete(cluster_job, folder, report)
         self.task.rehearsals.note_batch_size(job, result.batch_size)
-        self.task.note_structure(job, observe_scales(self.task, self.task.fresh, keep_typical(data), result.structure))
+        scales = job.privacy is not None and job.privacy.tunes("scales")  # they need the model in this process
+        structure = observe_scales(self.task, self.task.fresh, keep_typical(data), result.structure, scales=scales)
+        self.task.note_structure(job, structure)
         note_doubts(*result.doubts)
         return result.num_steps > 0
 

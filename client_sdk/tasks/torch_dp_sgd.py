@@ -127,7 +127,7 @@ class TaskDpSgd:
         @cache
         def observe() -> str:
             structure = observe_structure(runner, losses, typical, job, layout, self.task.head)
-            return observe_scales(self.task, lambda: module, typical, structure)
+            return observe_scales(self.task, lambda: module, typical, structure, scales=True)
 
         batched = infer_example_losses(losses, lambda: module)
         at_once = self.task.examples_at_once or self.task.micro_batch_size

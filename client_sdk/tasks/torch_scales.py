@@ -1,7 +1,7 @@
 """Read the inputs of a model's first layer, and the targets of its head, for the automatic DP-SGD settings.
 
-All trainable weights are zero meanwhile. Inputs that come from other layers are then constant, and the head returns its
-bias. The *target* of an example is the bias that removes its loss. Shape suffixes: R rows, I inputs, O outputs.
+The weights are zero meanwhile. Inputs that come from other layers are then constant, and the head returns its bias.
+The *target* of an example is the bias that removes its loss. Shape suffix: O outputs.
 """
 
 from __future__ import annotations
@@ -109,7 +109,8 @@ def open_scale_reader(task: TorchTask, module: nn.Module, structure: Structure) 
         stack.enter_context(force_eager())
         stack.enter_context(torch.enable_grad())
         stack.callback(ModelState(module, task.loss, parameters=False).restore)
-        for parameter in module.parameters():
+        zeroed = module.get_submodule(structure.head.path) if structure.head and not structure.scaled else module
+        for parameter in zeroed.parameters():
             if parameter.requires_grad:
                 stack.callback(setattr, parameter, "data", parameter.data)
                 parameter.data = torch.zeros_like(parameter)
@@ -118,31 +119,26 @@ def open_scale_reader(task: TorchTask, module: nn.Module, structure: Structure) 
         yield ScaleReader(task, module, structure, inputs)
 
 
-def observe_scales(task: TorchTask, build: Callable[[], nn.Module], data: Batches, text: str) -> str:
-    """Extend an observed structure by what synthetic examples show about the inputs and the loss."""
+def observe_scales(task: TorchTask, build: Callable[[], nn.Module], data: Batches, text: str, *, scales: bool) -> str:
+    """Extend an observed structure by what synthetic examples show about the loss, and with ``scales`` the inputs."""
     layout = task.layout()
-    structure = find_structure(layout.with_structure(text + INPUTS + TARGETS))
+    structure = find_structure(layout.with_structure(text + (INPUTS + TARGETS) * scales))
     lacks_bias = bool(OTHER_HEAD.search(text)) and not structure.has_bias
     if not text or not (structure.num_measured or lacks_bias) or layout.num_values > MAX_SCALED_VALUES:
         return text
     with suppress(ConfigError), open_scale_reader(task, build().to(task.checked_device), structure) as reader:
-        batches, losses = [], []
-        sources = next(read_templates(data)).list_sources()
-        for source, fill, seed in product(sources[:1], FILLS, range(_NUM_SEEDS)):
+        batches, is_classifier = [], False
+        for source, fill, seed in product(next(read_templates(data)).list_sources()[:1], FILLS, range(_NUM_SEEDS)):
             with suppress(Exception):  # the task may reject synthetic values
                 batch = to_device(source.make_batch(fill, [seed]), task.checked_device)
-                losses.append(reader.compute_loss(batch).item())
+                is_classifier |= _is_uniform_log_loss(reader.compute_loss(batch).item())
                 batches.append(batch)
-        checks = {
-            INPUTS: partial(reader.can_scale, batches),
-            TARGETS: lambda: (
-                structure.num_targets and any(np.abs(reader.find_target(one)).sum() > 0 for one in batches)
-            ),
-            LOG_LOSS: lambda: lacks_bias and any(map(_is_uniform_log_loss, losses)),
-        }
-        for suffix, check in checks.items():
-            with suppress(Exception):
-                text += suffix * bool(check())
+        with suppress(Exception):
+            text += INPUTS * reader.can_scale(batches)
+        with suppress(Exception):
+            if structure.num_targets and not is_classifier:
+                text += TARGETS * any(bool(np.abs(reader.find_target(batch)).sum() > 0) for batch in batches)
+        text += LOG_LOSS * (lacks_bias and is_classifier)
     return text
 
 

@@ -60,6 +60,19 @@ def test_site_returns_the_result_of_one_process(tmp_path, round, layout):
 
 
 @pytest.mark.parametrize("layout", [L(tp=2), L(dp=2, shard=True)])
+def test_scaled_inputs_train_as_in_one_process(tmp_path, layout):
+    entry = TaskEntry(entry=f"{cluster_tuning_cases.__file__}:make_task", layout=layout)
+    on_cluster, alone = load_tasks({"tuned": entry}, tmp_path, ClusterSettings())["tuned"].task, make_task()
+    job = make_job(alone, 2)
+    settings = np.append(job.broadcast["settings"], np.linspace(0.5, 4, 10, dtype=np.float32))
+    privacy, structure = job.privacy.with_tuned("scales"), "head=4,first=0,inputs"
+    job = replace(job, privacy=privacy, structure=structure, broadcast={"settings": settings})
+    found, expected = (task.train_privately(alone.initial(1), job) for task in (on_cluster, alone))
+    assert_same(found.model.arrays(), found.extras, expected, layout)
+    assert on_cluster.private_terms(job).observed_structure == structure
+
+
+@pytest.mark.parametrize("layout", [L(tp=2), L(dp=2, shard=True)])
 def test_fedprox_is_that_of_one_process(tmp_path, layout):
     entry = TaskEntry(entry=f"{cluster_tuning_cases.__file__}:make_task", layout=layout)
     on_cluster, alone = load_tasks({"tuned": entry}, tmp_path, ClusterSettings())["tuned"].task, make_task()
