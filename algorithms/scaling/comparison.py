@@ -17,7 +17,7 @@ from .histograms import NUM_BINS, Estimate, Floats, list_estimates
 
 # The widest gap that other patients explain, in the site's own spreads and in the common ones.
 OWN_SPREADS, COMMON_SPREADS = 20.0, 14.0
-LEAST_DISTANCE = 0.35  # of the centres, in common scales; a site may lack the large values of a skewed column
+LEAST_DISTANCE = 0.12  # of the centres, in common scales; a site may lack the large values of a skewed column
 MOST_NOISE = 0.15  # relative to a column
 SWAPPED, SWAP_GAIN = 1.0, 3.0  # a swapped column's least distance, in sums of both scales, and a swap's gain
 # Below this distance, a swapped column also needs this share of the other's scale. Selected patients have less.
@@ -75,12 +75,17 @@ def _is_apart(own: Estimate, centre: float, scale: float) -> bool:
     """
     gap, size = max(own.low - centre, centre - own.high), abs(own.centre)
     doubt = (6 * own.noise) ** 2  # noise cuts off the tails, which makes a column look narrow
-    if gap <= 0 or abs(own.centre - centre) < max(LEAST_DISTANCE, 3 * doubt) * scale:
+    hidden = (3 * own.noise) ** 0.5  # how far a mode that the site's noise hides can move the centre
+    if gap <= 0 or abs(own.centre - centre) <= max(LEAST_DISTANCE, hidden, 3 * doubt) * scale:
         return False
     is_code = own.low == own.high and size > abs(centre)
     # An attribute of the site barely varies there, and a referral centre's values can be several times the usual ones.
     own_spread = 1.0 if is_code else max(own.scale + doubt * size, min(1.0, 0.1 * size))
-    return gap + 0.75 * scale > OWN_SPREADS * own_spread or gap > COMMON_SPREADS * max(scale, 0.4 * abs(centre))
+    # A small site with a larger unit may account for the whole scale. This is then the centre of the other sites.
+    others = centre - scale**2 / (own.centre - centre)
+    is_multiple = 0.1 * scale < centre < own.low and gap > max(1.5 * scale, 0.4 * COMMON_SPREADS * others)
+    is_remote = gap > COMMON_SPREADS * max(scale, 0.4 * abs(centre))
+    return gap + 0.75 * scale > OWN_SPREADS * own_spread or is_multiple or is_remote
 
 
 def warn_of_mismatch(site: str, columns: Sequence[str], details: str = IN_LOG, *, is_accepted: bool = False) -> Notice:

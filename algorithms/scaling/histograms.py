@@ -9,7 +9,9 @@ Shape suffixes: R rows, F columns, H bins of all histograms, B bins of one, C ce
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from typing import NamedTuple
 
 import numpy as np
@@ -42,17 +44,20 @@ _FINE = _Histogram(158, 124, 1, 0.45)  # bins of 0.3%
 NUM_BINS = _FINE.start + _FINE.size
 
 _CERTAIN, _SIGNIFICANT, _PROBABLE, _LIKELY, _PLAUSIBLE = 6.5, 5.0, 3.5, 3.0, 1.5  # in deviations of the noise
-_SECOND_MODE, _TAIL = 0.25, 0.01  # the least counts, relative to the fullest bin, of a distant mode and an adjacent bin
-_LOST_MODE, _MOSTLY_ZERO = 0.04, 0.75  # shares of a column
+_TAIL = 0.01  # the least count of a bin, relative to the fullest one
+_LEAST_MODE, _MOSTLY_ZERO = 0.025, 0.75  # shares of a column
+_SINGLE = 0.6  # the share of a coarse bin's outliers from which they are one value; half as much for a usual code
+_USUAL_CODES = np.outer([7, 8, 9], (10.0 ** np.arange(2, 10) - 1) / 9).ravel()  # for missing values: 77, 888, 9999
+_REACH = 4.5  # the scales that hold 99% of the values; Standardize would flatten a small mode that lies further out
 _STRAY = 30.0  # times the median distance from a common value
-_CLIPPED, _IGNORED = 1.5, 5.0  # the distances of such values from the outer deciles, in interdecile ranges
+_OUTLYING = 2.5  # the least distance of an outlier from the outer quintiles, in multiples of their range
 
 
 class Estimate(NamedTuple):
     """A column's statistics, estimated from noisy histograms. The scale is 0 if the noise hides it.
 
     Attributes:
-        low, high: The 10% and 95% quantiles. Zeros count only if most values are 0, since they have no unit.
+        low, high: The 10% and 99% quantiles. Zeros count only if most values are 0, since they have no unit.
         noise: The deviation of the noise in a fine bin, relative to the whole column.
     """
 
@@ -72,13 +77,17 @@ def encode_rows(values_RF: Floats) -> Floats:
     counts_FH[:, 1] = _FLAGS.weight * is_one_RF.sum(axis=0)
     rows, columns = np.nonzero(np.isfinite(values_RF) & ~is_zero_RF & ~is_one_RF)
     values = values_RF[rows, columns]
-    powers = np.minimum(np.log2(np.abs(values)) / 2 - _LOWEST_POWER, _NUM_POWERS - 1)
-    cells = ((powers + 0.5) * _COARSE.width).astype(np.int64)
+    cells = _find_cells(values)
     coarse = cells // _COARSE.width + _NUM_POWERS * (values < 0)
     np.add.at(counts_FH, (columns, _COARSE.start + coarse), _COARSE.weight)
     for finer in (_MIDDLE, _FINE):
         np.add.at(counts_FH, (columns, finer.start + cells // finer.width % finer.size), finer.weight)
     return counts_FH / max(1, len(values_RF))
+
+
+def _find_cells(values: Floats) -> Integers:
+    powers = np.minimum(np.log2(np.abs(values)) / 2 - _LOWEST_POWER, _NUM_POWERS - 1)
+    return np.asarray((powers + 0.5) * _COARSE.width, np.int64)
 
 
 def estimate_columns(counts_FH: Floats) -> tuple[Floats, Floats]:
@@ -101,42 +110,43 @@ def _estimate_column(counts_H: Floats, noise: float) -> Estimate:
     bins = np.flatnonzero(_select_magnitudes(coarse_B * _COARSE.weight / noise, has_flags=bool(flags_B.any())))
     cells_C = ((bins % _NUM_POWERS * _COARSE.width)[:, None] + np.arange(_COARSE.width)).ravel()
     signs_C = np.repeat(np.where(bins < _NUM_POWERS, 1.0, -1.0), _COARSE.width)
-    shares_C = np.repeat(coarse_B[bins] / _COARSE.width, _COARSE.width)
+    middle_C, fine_C = (one.read(counts_H)[cells_C // one.width % one.size] for one in (_MIDDLE, _FINE))
+    shapes_BC = middle_C.reshape(-1, _COARSE.width).clip(noise, coarse_B[bins, None])
+    shapes_BC /= shapes_BC.sum(axis=1, keepdims=True)
+    shares_C = (shapes_BC * coarse_B[bins, None]).ravel()
     for coarser, finer in ((_COARSE, _MIDDLE), (_MIDDLE, _FINE)):
         shares_C = _refine(cells_C // finer.width, shares_C, finer.read(counts_H), noise / finer.weight, coarser.width)
     # Beside a narrow mode, the finer bins may not confirm a wide or distant one.
     lost_B = coarse_B[bins] - shares_C.reshape(-1, _COARSE.width).sum(axis=1)
-    least = max(_SIGNIFICANT * noise / _COARSE.weight, _LOST_MODE * coarse_B[bins].sum())
-    lost_B *= (lost_B > least) & (lost_B > coarse_B[bins] / 3)
-    shares_C = shares_C + np.repeat(lost_B / _COARSE.width, _COARSE.width)
+    lost_B *= (lost_B > _PROBABLE * noise / _COARSE.weight) & (lost_B > coarse_B[bins] / 3)
+    shares_C = shares_C + (shapes_BC * lost_B[:, None]).ravel()
     values_C = signs_C * 4.0 ** ((cells_C + 0.5) / _COARSE.width - 0.5 + _LOWEST_POWER)
-    unexplained_B = coarse_B.copy()
-    unexplained_B[bins] -= shares_C.reshape(-1, _COARSE.width).sum(axis=1)
     values_C = np.concatenate([[0.0, 1.0], values_C])
     shares_C = np.concatenate([flags_B, shares_C])
     total = float(shares_C.sum())
     if not total:
         return Estimate()
-    powers_B = 4.0 ** (np.arange(_NUM_POWERS) + _LOWEST_POWER)
-    all_values_C, scores_B = np.concatenate([values_C, powers_B, -powers_B]), unexplained_B * _COARSE.weight / noise
+    peaks_C = np.minimum(middle_C, fine_C) * (1 + np.isin(cells_C, _find_cells(_USUAL_CODES)))
+    least = max(_SIGNIFICANT * noise / _COARSE.weight, _LEAST_MODE * total)
+    limit = partial(_limit_outliers, values_C, np.concatenate([flags_B, peaks_C]), least)
     if shares_C.max() < 0.5 * total:
-        limited_C, kept_C = _limit_outliers(values_C, shares_C)
+        limited_C, kept_C = limit(shares_C)
         centre = float(np.average(limited_C, weights=kept_C))
-        scale = _measure_distance(limited_C, kept_C, centre)
+        reach = float(_find_quantiles(np.abs(limited_C - centre), kept_C, [0.99])[0])
+        scale = max(_measure_distance(limited_C, kept_C, centre), reach / _REACH)
     else:
-        # Beside a common value, such as a detection limit, the small and distant bins are what the column is about.
-        distant_B = unexplained_B * (scores_B > _CERTAIN) * (unexplained_B > _TAIL * total)
-        centre, scale = _summarise_around_mode(all_values_C, np.concatenate([shares_C, distant_B]))
-    scores_B[bins] = 0  # their values have been placed
-    likely_C = np.concatenate([shares_C, unexplained_B * (scores_B > _PROBABLE)])
+        centre, scale = _summarise_around_mode(values_C, shares_C, limit)
+    powers_B = 4.0 ** (np.arange(_NUM_POWERS) + _LOWEST_POWER)
+    unplaced_B = coarse_B * (coarse_B > _PROBABLE * noise / _COARSE.weight)
+    unplaced_B[bins] = 0
+    all_values_C, likely_C = np.concatenate([values_C, powers_B, -powers_B]), np.concatenate([shares_C, unplaced_B])
     likely_C[0] *= shares_C[0] > _MOSTLY_ZERO * total
-    low, high = _find_quantiles(all_values_C, likely_C, [0.1, 0.95]).tolist()
+    low, high = _find_quantiles(all_values_C, likely_C, [0.1, 0.99]).tolist()
     return Estimate(centre, scale, low, high, noise / _FINE.weight / total)
 
 
 def _select_magnitudes(scores_B: Floats, *, has_flags: bool) -> Mask:
     """Return the coarse bins that hold values. A false one could be far off, so it must border on a certain one."""
-    peak = scores_B.max()
     below_B, above_B = np.roll(scores_B, 1), np.roll(scores_B, -1)
     pairs_B = (scores_B + np.maximum(below_B, above_B)) / np.sqrt(2)
     evidence_B = np.max([scores_B, pairs_B, (below_B + scores_B + above_B) / np.sqrt(3)], axis=0)
@@ -145,9 +155,8 @@ def _select_magnitudes(scores_B: Floats, *, has_flags: bool) -> Mask:
         needed_B[-_LOWEST_POWER : 2 - _LOWEST_POWER] = _LIKELY  # small counts border on 0 and 1
     else:
         needed_B[evidence_B.argmax()] = _SIGNIFICANT  # the values must be somewhere
-    is_plausible_B = scores_B > max(_PLAUSIBLE, _TAIL * peak)
-    modes_B = scores_B + (below_B + above_B) * (scores_B >= np.maximum(below_B, above_B))  # one may span three bins
-    is_kept_B: Mask = is_plausible_B & (evidence_B > needed_B) & (modes_B > _SECOND_MODE * peak)
+    is_plausible_B = scores_B > max(_PLAUSIBLE, _TAIL * scores_B.max())
+    is_kept_B: Mask = is_plausible_B & (evidence_B > needed_B)
     is_firm_B = is_kept_B.copy()
     while True:
         # A bin that may be noise is kept, but does not vouch for its own neighbours.
@@ -176,14 +185,18 @@ def _refine(bins_C: Integers, shares_C: Floats, counts_B: Floats, noise: float, 
     after_B = np.maximum(counts_B, 0) * _select_cluster(counts_B / noise)
     refined_C = np.zeros_like(shares_C)
     refined_C[is_inside_C] = shares_C[is_inside_C] * (after_B / np.maximum(before_B, 1e-100))[places]
-    # Neither noise nor values that have wrapped around may add to what the coarser histogram has found.
-    coarser_C, finer_C = (np.repeat(one.reshape(-1, width).sum(axis=1), width) for one in (shares_C, refined_C))
-    refined_C *= np.minimum(1, coarser_C / np.maximum(finer_C, 1e-100))
+
+    def cap(finer_C: Floats) -> Floats:
+        """Neither noise nor values that have wrapped around may add to what the coarser histogram has found."""
+        most_B, found_B = (one.reshape(-1, width).sum(axis=1) for one in (shares_C, finer_C))
+        return finer_C * np.repeat(np.minimum(1, most_B / np.maximum(found_B, 1e-100)), width)
+
+    refined_C = cap(refined_C)
     confirmed = refined_C.sum() / total
     if confirmed > 0.6 and np.ptp(np.flatnonzero(after_B > 0.25 * after_B.max())) < size // 6:
-        return np.asarray(refined_C / confirmed)
+        return cap(np.where(is_inside_C, refined_C / confirmed, shares_C))
     # The noise hides the tails of a wide column, and a median loses the values in which the sites differ.
-    return np.asarray(refined_C + np.where(is_inside_C, 1 - confirmed, 1) * shares_C)
+    return cap(refined_C + np.where(is_inside_C, 1 - confirmed, 1) * shares_C)
 
 
 def _select_cluster(scores_B: Floats) -> Mask:
@@ -199,7 +212,9 @@ def _select_cluster(scores_B: Floats) -> Mask:
     return is_kept_B
 
 
-def _summarise_around_mode(values_C: Floats, shares_C: Floats) -> tuple[float, float]:
+def _summarise_around_mode(
+    values_C: Floats, shares_C: Floats, limit: Callable[[Floats], tuple[Floats, Floats]]
+) -> tuple[float, float]:
     """Return the mean of a column whose values are mostly equal, and the typical distance of the others.
 
     The standard deviation would make the others huge, and a rare flag would use up its record's clip norm.
@@ -211,7 +226,7 @@ def _summarise_around_mode(values_C: Floats, shares_C: Floats) -> tuple[float, f
         return common, max(1.0, 0.003 * abs(common))
     distances_C = np.abs(values_C - common)
     others_C *= distances_C <= _STRAY * _find_quantiles(distances_C, others_C, [0.5])[0]
-    values_C, others_C = _limit_outliers(values_C, others_C)
+    values_C, others_C = limit(others_C)
     centre = float(np.average([common, *values_C], weights=[shares_C[mode], *others_C]))
     return centre, _measure_distance(values_C, others_C, common) or 1.0
 
@@ -220,11 +235,26 @@ def _measure_distance(values_C: Floats, shares_C: Floats, origin: float) -> floa
     return float(np.sqrt(np.average((values_C - origin) ** 2, weights=shares_C)))
 
 
-def _limit_outliers(values_C: Floats, shares_C: Floats) -> tuple[Floats, Floats]:
-    low, high = _find_quantiles(values_C, shares_C, [0.1, 0.9])
-    spread = high - low
-    is_near_C = np.abs(values_C - values_C.clip(low, high)) <= _IGNORED * spread
-    return values_C.clip(low - _CLIPPED * spread, high + _CLIPPED * spread), shares_C * is_near_C
+def _limit_outliers(values_C: Floats, peaks_C: Floats, least: float, shares_C: Floats) -> tuple[Floats, Floats]:
+    """Return the values and shares that count. Many outliers on one side are a mode, but a single value is not.
+
+    Args:
+        peaks_C: The most that a single value in each cell can hold, doubled for a usual code.
+        least: The least share of a mode.
+    """
+    low, high = _find_quantiles(values_C, shares_C, [0.2, 0.8])
+    limits = np.array([low, high]) + _OUTLYING * (high - low) * np.array([-1, 1])
+    bins_C = (np.arange(len(values_C)) - _FLAGS.size) // _COARSE.width + 1  # the flags come first
+    for side, is_far_C in enumerate([values_C < limits[0], values_C > limits[1]]):
+        if (far_C := shares_C * is_far_C).sum() < least:
+            continue
+        in_bin_C = np.bincount(bins_C, far_C)[bins_C]
+        codes_C = far_C * np.isin(bins_C, bins_C[(far_C > 0) & (peaks_C > _SINGLE * in_bin_C)])
+        shares_C, far_C = shares_C - codes_C * (in_bin_C > least), far_C - codes_C
+        if far_C.sum() >= least / 2:
+            limits[side] = 2 * _find_quantiles(values_C, far_C, [0.5])[0] - limits[side]
+    limited_C = values_C.clip(*limits)
+    return limited_C, shares_C * (np.abs(values_C - limited_C) <= np.ptp(limits))
 
 
 def _find_quantiles(values_C: Floats, shares_C: Floats, levels: list[float]) -> Floats:

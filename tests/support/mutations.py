@@ -63,6 +63,9 @@ MUTATIONS = {
     "loss-that-is-no-mean-trains": Mutation(
         "batch_effects._reads_same_outputs", "test_a_loss_that_is_no_mean_over_examples_is_a_fault"
     ),
+    "code-widens-the-scale": Mutation(
+        "histograms._limit_outliers", "test_codes_for_missing_values_are_no_mode", "_SINGLE", "1000"
+    ),
     "page-shows-unsigned-names": Mutation(
         "members.save_members",
         "test_only_current_signed_names_are_shown_and_they_change_no_digest",

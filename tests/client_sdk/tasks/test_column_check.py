@@ -3,6 +3,7 @@
 import json
 import math
 from dataclasses import replace
+from functools import partial
 from unittest.mock import Mock
 
 import foedus
@@ -109,15 +110,44 @@ def test_two_odd_sites_of_four(case, how):
         assert sorted({*np.concatenate(compare_four(change, how, seed, num_odd=2))}) == expected
 
 
-@pytest.mark.parametrize(
-    ("low", "high", "share"), [(8, 58, 0.35), (1, 8, 0.25), (5, 500, 0.4), (1.2, 128, 0.23), (60, 2, 0.25)]
-)
+def release_sites(columns, seed):
+    """Return the histograms of unequal sites, with the noise of two columns without DP-SGD."""
+    return [release(one[:, None], [seed, len(one)], noise=0.86 / len(one)) for one in columns]
+
+
+def draw_sites(seed, usual, share, other, sizes=(900, 500, 350)):
+    random = np.random.default_rng(seed)
+    return [np.where(random.random(n) < share, other(random, n), random.normal(*usual, n)) for n in sizes]
+
+
+@pytest.mark.parametrize("share", [0.05, 0.1, 0.2, 0.3, 0.5, 0.7])
+@pytest.mark.parametrize(("low", "high"), [((0.9, 0.2), (7, 2)), ((100, 5), (250, 30)), ((5, 1), (400, 100))], ids=str)
 def test_scale_covers_both_modes(low, high, share):
-    random = np.random.default_rng(0)
-    sites = np.where(random.random((4, 600, 1)) < share, high, low) * random.normal(1, 0.11, (4, 600, 1))
-    histograms = [release(one, seed, noise=0.002) for seed, one in enumerate(sites)]
-    for how in (np.mean, np.median):
-        assert np.abs(np.log2(pool(histograms, how) / [sites.mean(), sites.std()])).max() < 1
+    for seed in range(10):
+        sites = draw_sites(seed, low, share, lambda random, n: random.normal(*high, n))
+        histograms, values = release_sites(sites, seed), np.concatenate(sites)
+        for how in (np.mean, np.median):
+            centre, scale = pool(histograms, how)
+            assert np.abs(np.log2([centre / values.mean(), scale / values.std()])).max() < 1
+        assert not any(compare_columns(own, [centre, scale]) for own in histograms)
+
+
+@pytest.mark.parametrize("share", [0.01, 0.05, 0.08])
+@pytest.mark.parametrize("codes", [[999], [888, 999], [99, 9999], [-999], [0], [32767]], ids=str)
+def test_codes_for_missing_values_are_no_mode(codes, share):
+    for seed in range(5):
+        sites = draw_sites(seed, (60, 6), share, lambda random, n: random.choice(codes, n))
+        centre, scale = pool(release_sites(sites, seed))
+        assert abs(centre - 60) < 3
+        assert 4 < scale < 13
+
+
+@pytest.mark.parametrize("size", [120, 250])
+@pytest.mark.parametrize("factor", [10, 18, 88, 1000])
+def test_small_site_with_a_larger_unit_differs_although_a_mean_takes_it_for_a_mode(factor, size):
+    random, sizes = np.random.default_rng(0), [size, 1500, 900]
+    histograms = release_sites([random.normal(13, 1.6, n) * (factor if n == size else 1) for n in sizes], 0)
+    assert compare_columns(histograms[0], pool(histograms, partial(np.average, weights=sizes)))
 
 
 def test_drug_that_one_site_never_gives_does_not_differ():
