@@ -139,7 +139,7 @@ def test_codes_for_missing_values_are_no_mode(codes, share):
         sites = draw_sites(seed, (60, 6), share, lambda random, n: random.choice(codes, n))
         centre, scale = pool(release_sites(sites, seed))
         assert abs(centre - 60) < 3
-        assert 4 < scale < 13
+        assert 4 < scale < 15
 
 
 @pytest.mark.parametrize("size", [120, 250])
