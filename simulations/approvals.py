@@ -24,6 +24,7 @@ class Approver:
     """A thread that approves each study that waits at the sites that it watches, and accepts its exposures.
 
     A study that ``foedus site studies approve`` would refuse is declined with that reason, so that nobody waits for it.
+    The local trial does not run.
     """
 
     def __init__(self) -> None:

@@ -57,6 +57,7 @@ from .resolution import resolve_for_tasks, select_sites
 from .site_checks import (
     report_doubts,
     report_equal_rows,
+    report_trial,
     require_private_tasks,
     require_sound_tasks,
 )
@@ -207,6 +208,7 @@ def run(
         spec = report_doubts(spec, admitted)
         if runtime is not Runtime.LOCAL_FEDERATION:
             spec = report_noise(spec, admitted, initial.layout)
+        row_notices += report_trial(plan, admitted, initial)
     if runtime is Runtime.LOCAL_FEDERATION:
         history = _run_in_local_federation(plan, admitted, initial.with_labels(labels))
     else:

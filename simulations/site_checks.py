@@ -9,19 +9,26 @@ from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import replace
 
+from ..algorithms.tuning.run_structure import tunes_steps
 from ..client_sdk.diagnostics.example_trial import FindFaults, refuse_faults
+from ..client_sdk.diagnostics.study_trial import require_no_objection
 from ..client_sdk.task import Task
+from ..client_sdk.tasks.layer_report import report_size
 from ..client_sdk.tasks.placement import find_torch_task
 from ..client_sdk.tasks.survey import find_equal_rows
 from ..client_sdk.trainer.call import NO_CONTROL
+from ..client_sdk.trainer.local_trial import try_plan
 from ..client_sdk.trainer.task_calls import JobSettings, ListDoubts
 from ..core.notice import Notice
+from ..models.modelfile import Model
 from ..plan import Plan
 from ..planning.defences import describe_non_private, refuse_without_dp_sgd
 from ..planning.ported_training import TrainingChanges, build_notices, describe_ported, list_changes
 from ..planning.resolver import RunSpec
+from ..planning.schedule import FEWEST_ROUNDS
 from .inprocess.cohort import make_job
 from .notices import log_warnings
+from .progress import show_stage
 
 
 def require_private_tasks(plan: Plan, tasks: Mapping[str, Task]) -> None:
@@ -40,6 +47,23 @@ def require_sound_tasks(plan: Plan, tasks: Mapping[str, Task]) -> None:
             ListDoubts(JobSettings.from_job(make_job(plan, 1, site))).perform(task, NO_CONTROL)
         if faults:
             raise refuse_faults(task.name, site, faults)
+
+
+def report_trial(plan: Plan, tasks: Mapping[str, Task], initial: Model) -> list[Notice]:
+    """Run the local trial at the largest site, and raise ConfigError if it objects.
+
+    A plan that states its settings, is short, or insists is an experiment, whose outcome the simulation shows.
+    """
+    if not tunes_steps(plan) or plan.rounds < FEWEST_ROUNDS or plan.ignores_noise_limit:
+        return []
+    try:
+        site = max(tasks, key=lambda site: report_size(tasks[site], make_job(plan, 1, site)))
+    except Exception:  # noqa: BLE001  (the site's first job reports the error)
+        return []
+    with show_stage("local trial"):
+        result = try_plan(tasks[site], plan, len(tasks), initial)
+    require_no_objection(result, "set privacy.ignore_noise_limit = true; at a real site, the administrator decides")
+    return [] if result.share is None else [Notice("local_trial", f"Local trial at {site}: {result.text}", "info")]
 
 
 def report_doubts(spec: RunSpec, tasks: Mapping[str, Task]) -> RunSpec:

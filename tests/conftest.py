@@ -59,6 +59,23 @@ def lifted_noise_limit():
 
 
 @pytest.fixture
+def local_trial(monkeypatch, skipped_local_trial):
+    """Run local trials in this process."""
+    monkeypatch.setattr("foedus.client_sdk.tasks.local_trial.result.FEWEST_UNITS", skipped_local_trial)
+
+
+@pytest.fixture(scope="session", autouse=True)
+def skipped_local_trial():
+    """Make every site in this process too small for a local trial, which takes seconds, and yield the real size."""
+    from foedus.client_sdk.tasks.local_trial import result
+
+    fewest = result.FEWEST_UNITS
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(result, "FEWEST_UNITS", math.inf)
+        yield fewest
+
+
+@pytest.fixture
 def noise_limit(monkeypatch, lifted_noise_limit):
     """Apply the real noise limit in this process."""
     monkeypatch.setattr("foedus.planning.noise_limit.NOISE_LIMIT", lifted_noise_limit)

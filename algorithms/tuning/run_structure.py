@@ -60,9 +60,10 @@ def choose_structure(reports: Sequence[str]) -> str:
 
 def select_debiasing(plan: Plan, structure: str) -> str:
     """Add the suffix for debiased clipping to a structure, unless the plan states a clip norm or a learning rate."""
+    return structure + DEBIASED if structure and tunes_steps(plan) else structure
+
+
+def tunes_steps(plan: Plan) -> bool:
+    """Return whether foedus chooses both the clip norm and the learning rate."""
     privacy = plan.example_privacy
-    if not structure or privacy is None:
-        return structure
-    if privacy.tunes("clip_norm") and privacy.tunes("learning_rate"):
-        return structure + DEBIASED
-    return structure
+    return privacy is not None and privacy.tunes("clip_norm") and privacy.tunes("learning_rate")

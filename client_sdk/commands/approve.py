@@ -135,9 +135,11 @@ def read_data_notes(home: SiteHome, task: str) -> DataNotes:
     """Survey a task's data in a worker."""
     from ..connection.reviewer.data_survey import survey_again
     from ..diagnostics.example_trial import FindFaults
+    from ..policy.code_approval import load_policy
 
     with divert_output():
-        return survey_again(home, task, FindFaults())
+        # Without approvals, no plan of the server's is ever tried on the records.
+        return survey_again(home, task, FindFaults(tries_defaults=not load_policy(home).approve_studies))
 
 
 @contextmanager

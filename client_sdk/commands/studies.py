@@ -5,7 +5,9 @@ from __future__ import annotations
 import json
 import math
 import textwrap
-from dataclasses import asdict
+from collections import deque
+from dataclasses import asdict, replace
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -13,6 +15,7 @@ import click
 from click.core import ParameterSource
 
 from ...core.output import echo, emit, escape, format_time, json_option, table
+from ...core.waits import announce_waits
 from .approve import divert_output
 from .options import home_option
 
@@ -61,11 +64,16 @@ def studies(context: click.Context, home: Path, as_json: bool) -> None:
 @home_option
 @json_option
 def show(study: str, with_all: bool, with_plan: bool, home: Path, as_json: bool) -> None:
-    """Show a study and everything that has left the site for it."""
+    """Show a study and everything that has left the site for it.
+
+    If the study awaits approval, this first runs its local trial, once.
+    """
     from ..studies.risks import list_defences_off
 
     reader = _open_studies(home)
     site_home, found = reader.home, _review(reader, study)
+    if found.needs_decision:
+        found = _add_trial(site_home, found, is_quiet=as_json)
     shown = found.disclosures[-MAX_STEPS_SHOWN:] if found.has_analyses and not with_all else found.disclosures
     rows = [
         (format_time(one.unix_seconds), one.round, one.kind, one.recipient, one.num_bytes or "-", one.sha256 or "-")
@@ -105,7 +113,8 @@ def approve(
     """Approve a study's plan, its code and a share of the budget.
 
     Shows the study, and approves exactly that version once you confirm. Approve it again to change its ε.
-    Before a run starts, this tries the task on the site's records, and fails if it finds a fault.
+    Before a run starts, this tries the task on the site's records, and fails if it finds a fault. If the local
+    trial objects, you can overrule it at a prompt, but not with --digest.
     """
 
     def announce(step: str) -> None:
@@ -115,6 +124,7 @@ def approve(
     announce("reading the study and computing its privacy cost")
     from ..connection.reviewer.data_survey import compare_again
     from ..diagnostics.example_trial import require_sound_records
+    from ..diagnostics.study_trial import require_no_objection
     from ..studies.decisions import approve_study, choose_epsilon, require_affordable
     from ..studies.display import format_decision, format_epsilon
 
@@ -127,7 +137,7 @@ def approve(
         announce(f"loading the task {escape(found.task)} to try its loss on this site's records")
         with divert_output():
             require_sound_records(site_home, found)
-        found = _review(reader, found.id)
+        found = _add_trial(site_home, _review(reader, found.id), is_quiet=as_json, repeats_objection=True)
     revision = None
     if digest is None:
         share = choose_epsilon(found, epsilon)
@@ -137,9 +147,13 @@ def approve(
         question = f"Approve this study{limit}?"
         if found.exposures:
             question = "\n".join(["", *found.exposures.values(), f"Accept that, and approve this study{limit}?"])
+        if found.local_trial and found.local_trial.objects:
+            click.confirm(f"\n{found.local_trial.text}\nOverrule the local trial?", abort=True, err=True)
         click.confirm(question, abort=True, err=True)
         digest, revision = found.sha256, found.revision
         accept_exposure = bool(found.exposures)
+    elif found.local_trial:
+        require_no_objection(found.local_trial, "approve without --digest")
     decision = approve_study(
         site_home,
         found.id,
@@ -196,6 +210,17 @@ def _review(reader: StudyReader, key: str) -> Study:
     from ..studies.overview import add_findings
 
     return add_findings(reader.home, [reader.find(key)])[0]
+
+
+def _add_trial(home: SiteHome, study: Study, *, is_quiet: bool, repeats_objection: bool = False) -> Study:
+    from ..diagnostics.study_trial import try_study
+    from ..tasks.local_trial.result import describe_progress
+
+    progress = deque([0], maxlen=1)
+    announcer = announce_waits(lambda: "" if is_quiet else describe_progress(progress[0]), partial(echo, err=True))
+    with announcer, divert_output():
+        result = try_study(home, study, progress.append, repeats_objection=repeats_objection)
+    return replace(study, local_trial=result if result.text else None)
 
 
 def _format_study(home: SiteHome, study: Study) -> list[str]:

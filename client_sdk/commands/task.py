@@ -69,8 +69,8 @@ def check(
     """Try a task with a plan, and suggest fixes.
 
     ENTRY is FILE.py:NAME or MODULE:NAME. Rehearses DP-SGD as a site does before a run, looks for examples that raise,
-    trains for one step and evaluates. Nothing is sent, and no privacy budget is spent. The output describes the real
-    records, so keep it at the site.
+    trains for one step, evaluates, and runs the local trial. Nothing is sent, and no privacy budget is spent. The
+    output describes the real records, so keep it at the site.
     """
     from ...core.configuration import load
     from ...plan import Plan

@@ -12,7 +12,8 @@ from typing import Any, Self
 
 from ...core.parameters import use_parameters, watch_parameters
 from ...errors import ConfigError
-from ...plan import Plan
+from ...plan import DEFAULT_MIN_SITES, Plan
+from ...planning.resolver import resolve
 from ..config.data_rules import InvalidRecords
 from ..connection.reviewer.data_survey import try_again
 from ..data.cache import use_data_scope
@@ -26,6 +27,7 @@ from ..task import Task, get_privacy_unit
 from ..tasks.column_check import describe_padding
 from ..tasks.placement import find_torch_task
 from ..trainer.call import Call, Control
+from ..trainer.local_trial import try_plan
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,11 +36,13 @@ class FindFaults(Call[dict[Scope, str]]):
 
     Attributes:
         compares_batches: Whether to run the checks that depend more on the task's code than on its records.
+        tries_defaults: Whether an objection of the local trial to the default plan is a fault.
     """
 
     scopes: tuple[Scope, ...] = ("evaluation", "training", "dp-sgd")
     parameters: dict[str, Any] = field(default_factory=dict)
     compares_batches: bool = True
+    tries_defaults: bool = False
 
     @classmethod
     def for_plan(cls, plan: Plan, split: str = "check") -> Self:
@@ -84,7 +88,7 @@ class FindFaults(Call[dict[Scope, str]]):
                 return f"{found} {missing[meant]!r}. Correct the name in training.parameters, or state both."
         return ""
 
-    def _describe_training(self, task: Task, _control: Control) -> str:
+    def _describe_training(self, task: Task, control: Control) -> str:
         torch_task = find_torch_task(task)
         if torch_task is None or torch_task.train_function is not None:
             return ""
@@ -92,7 +96,12 @@ class FindFaults(Call[dict[Scope, str]]):
             return ""
         from ..trainer.example_scan import describe_training_fault  # imports torch
 
-        return describe_training_fault(torch_task, compares_batches=self.compares_batches)
+        fault = describe_training_fault(torch_task, compares_batches=self.compares_batches)
+        if fault or not self.tries_defaults:
+            return fault
+        plan = resolve(Plan(name="defaults", task=task.name), DEFAULT_MIN_SITES, task.initial(0).layout).plan
+        result = try_plan(task, plan, DEFAULT_MIN_SITES, control=control)
+        return f"The local trial objects to the default plan. {result.text}" if result.objects else ""
 
 
 def _describe_records(task: Task, _control: Control) -> str:

@@ -24,19 +24,19 @@ from ...models.modelfile import Model
 from ...models.site_state import SiteState
 from ...plan import DEFAULT_MIN_SITES, Plan
 from ...planning.check.duration import describe_run_cost
-from ...planning.layers import choose_layers, describe_head_only
+from ...planning.layers import describe_head_only
 from ...planning.noise_limit import check_noise, compare_noise, measure_model
 from ...planning.outline import count_sites_needed, outline_round
-from ...protos.messages import LayerReport
 from ..findings import Finding, fail_check
 from ..task import DpSgdParameters, Task, TrainingJob, job_seed
 from ..tasks.duration import estimate_seconds
-from ..tasks.layer_report import report_layers
+from ..tasks.local_trial.result import describe_progress
 from ..tasks.person import find_refusal
 from ..tasks.placement import find_torch_task
 from ..tasks.survey import survey_task
-from ..trainer.call import NO_CONTROL
+from ..trainer.call import NO_CONTROL, Control
 from ..trainer.evaluation import evaluate_task
+from ..trainer.local_trial import choose_head, try_plan
 from ..trainer.validation import validate_result
 from ..training.algorithm.runner import dp_sgd_parameters, train_model
 from ..training.algorithm.shared_noise import compute_clipped_sum
@@ -143,7 +143,7 @@ def check_task(
         algorithm=plan.algorithm,
     )
     num_sites = num_sites or plan.cohort.count or 0
-    if head := _choose_head(task, plan, job, num_sites):
+    if head := choose_head(task, plan, job, num_sites or DEFAULT_MIN_SITES):
         report.add("layers", f"among sites of this size: {describe_head_only(plan, initial.layout, head).text}")
         plan = plan.with_only_head()
         initial = freeze_body(initial, head)
@@ -153,17 +153,14 @@ def check_task(
         _check_run(report, task, plan, initial, job, num_sites, seconds)
         if report.ok and plan.trains:
             _estimate_cost(report, task, plan, initial.layout, job, num_sites)
+            _try_plan(report, task, plan, initial, num_sites or DEFAULT_MIN_SITES)
     return report
 
 
-def _choose_head(task: Task, plan: Plan, job: TrainingJob, num_sites: int) -> str:
-    """Return the only layer that would train, or "". Raise ConfigError if the plan asks for a head in vain."""
-    layers = LayerReport()
-    with suppress(Exception):  # the check of DP-SGD reports the error
-        layers = report_layers(task, plan, job, num_sites or DEFAULT_MIN_SITES)
-    if plan.example_privacy is None or plan.example_privacy.head_schedule is None:
-        return ""
-    return choose_layers(plan, {"this site": layers})
+def _try_plan(report: TaskReport, task: Task, plan: Plan, initial: Model, num_sites: int) -> None:
+    control = Control(report=lambda progress: setattr(report, "stage", describe_progress(progress)))
+    if (result := try_plan(task, plan, num_sites, initial, control)).text:
+        report.add("local trial", result.text, ok=not result.objects)
 
 
 def _estimate_cost(report: TaskReport, task: Task, plan: Plan, layout: Layout, job: TrainingJob, sites: int) -> None:

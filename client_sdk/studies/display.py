@@ -28,7 +28,14 @@ _OUTCOMES = {
     "cancelled": "The query was cancelled.",
     "removed": "The researcher has removed this site from the study.",
 }
-ALERTS = ("plan insists", "refused", "waits because", "conflict", "column differs")  # they precede the summary
+ALERTS = (
+    "plan insists",
+    "trial objects",
+    "refused",
+    "waits because",
+    "conflict",
+    "column differs",
+)  # they precede the summary
 DECISION = ("state", "progress", "decision", "digest")
 SECTIONS = {  # a label that is in none of them goes to the first
     "Request": (),
@@ -63,9 +70,10 @@ def list_facts(study: Study) -> list[tuple[str, str]]:
     """Return the label and text of everything that a decision about a study rests on."""
     code = f"task {study.task or 'unknown'}, SHA-256 {study.code_sha256}" if study.code_sha256 else ""
     noisy = [text for name, text in study.exposures.items() if name not in (SERVER_SEAT, NO_DP)]
-    plan = study.basis.terms.plan
+    plan, trial = study.basis.terms.plan, study.local_trial
     facts = [
         ("plan insists", _INSISTS if plan and plan.ignores_noise_limit else ""),
+        ("trial objects", trial.text if trial and trial.objects else ""),
         ("exposure", study.exposures.get(NO_DP, "")),
         ("budget", study.remainder),
         ("privacy unit", _UNITS[study.privacy_unit]),

@@ -40,6 +40,7 @@ from ..storage.home import SiteHome
 from ..storage.run_labels import LabelStore
 from ..task_source.fitting import quote_fitting
 from ..task_source.snapshot import read_code
+from ..tasks.local_trial.result import TrialResult
 from .cohorts import awaits_consent, describe_cohort
 from .conflicts import Outlook, SiteFiles, describe_conflict, find_later_objections, review_open_run
 from .cost import Target, compose_targets, cover_all, list_targets
@@ -126,6 +127,7 @@ class Study:
         conflicts: Each point in which the site's policy or budget rules out the study, or a part of it, with the fix.
         costs: What a run costs the training records, and the held-out ones.
         cautions: Known costs of the plan's noise and rule in accuracy.
+        local_trial: The result of the local trial, once a command of the administrator has run it.
         training_changes: How an open run differs from the code that its task was ported from.
         records: What foedus does with the task's records in an open run, such as renumbering their classes.
         questions: What it cannot know about them, each with the line that answers it.
@@ -183,6 +185,7 @@ class Study:
     conflicts: tuple[str, ...] = ()
     costs: tuple[str, ...] = ()
     cautions: tuple[str, ...] = ()
+    local_trial: TrialResult | None = None
     training_changes: tuple[str, ...] = ()
     records: tuple[str, ...] = ()
     questions: tuple[str, ...] = ()
@@ -559,6 +562,10 @@ def _describe(study: Study, history: History, subject: Proposal, files: SiteFile
             files, study.dataset, study.runs, cost, plan=plan, per_person=unit == "person", disjoint=outlook.disjoint
         )
         study = replace(study, remainder=remainder)
+    if plan is not None and not history.is_done:
+        study = replace(
+            study, local_trial=SurveyStore(files.home).read_trial(plan, latest.num_sites, latest.code_sha256)
+        )
     if plan is not None and unit is not None:
         study = replace(study, assumption=FITS_NOTHING, suspect_lines=_quote_source(files.home, history, latest))
     return replace(

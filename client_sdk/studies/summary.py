@@ -1,4 +1,4 @@
-"""The six answers with which a study's approval page begins. They stay at the site, and nothing is escaped."""
+"""The answers with which a study's approval page begins. They stay at the site, and nothing is escaped."""
 
 from __future__ import annotations
 
@@ -57,12 +57,15 @@ def summarise_study(home: SiteHome, policy: Policy, study: Study) -> list[Answer
     """Answer the questions on which a decision rests, from the plan and the site's own files."""
     server, members = load(SiteConfig, home.config).server, read_members(home, study.id)
     parties = [*_describe_sites(study, members, server), _describe_service(study), _describe_recipients(study)]
+    trial = study.local_trial  # an objection is among the alerts instead
+    outlook = [Answer("Will it learn?", trial.text, [trial.text])] if trial and trial.text and not trial.objects else []
     return [
         Answer("Who asks?", _shorten_request(study), _describe_request(study)),
         Answer("Which data is used?", *_describe_data(home, policy, study)),
         Answer("What leaves this site?", _shorten_outgoing(study), _describe_outgoing(study)),
         Answer("Who takes part?", _shorten_sites(study, members), list(filter(None, parties))),
         Answer("What does it cost?", _shorten_cost(study), list(filter(None, _describe_cost(study)))),
+        *outlook,
         Answer("What could go wrong?", " ".join(shorten_risks(study)) or "See above.", list_risks(study), is_list=True),
     ]
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import shlex
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -19,12 +20,15 @@ from ..policy import Policy
 from ..policy.current import open_policy
 from ..policy.schema import ANY_CODE
 from ..storage.home import SiteHome
+from ..tasks.local_trial.result import TrialResult
 from ..tasks.person import TASK_REFUSAL, describe_person
 from ..tasks.survey import DataSurvey
 
 Scope = Literal["parameters", "evaluation", "training", "dp-sgd"]  # the part of a plan that a fault rules out
 
 _SURVEY = TypeAdapter(tuple[str, DataSurvey])
+_TRIAL = TypeAdapter(TrialResult)
+_TRIED_KEYS = {"task", "rounds", "training", "privacy", "algorithm", "server_optimizer"}
 _FAULTS = TypeAdapter(dict[str, dict[Scope, str]])
 
 
@@ -85,6 +89,21 @@ class SurveyStore:
             faults = _FAULTS.validate_json(self._locate(task, "faults").read_bytes()).get(code_sha256, {})
             return [faults[scope] for scope in scopes if scope in faults]
         return []
+
+    def read_trial(self, plan: Plan, num_sites: int, code_sha256: str) -> TrialResult | None:
+        """Return the result of the local trial of these settings, whichever study had them."""
+        with suppress(OSError, ValueError):  # it can be repeated
+            return _TRIAL.validate_json(self._locate_trial(plan, num_sites, code_sha256).read_bytes())
+        return None
+
+    def save_trial(self, plan: Plan, num_sites: int, code_sha256: str, result: TrialResult) -> None:
+        """Replace that result."""
+        self._write(self._locate_trial(plan, num_sites, code_sha256), _TRIAL.dump_json(result))
+
+    def _locate_trial(self, plan: Plan, num_sites: int, code_sha256: str) -> Path:
+        survey = self.read(plan.task, code_sha256) or DataSurvey()
+        key = plan.model_dump_json(include=_TRIED_KEYS), plan.cohort.count, num_sites, code_sha256, survey.num_records
+        return self._locate(hashlib.sha256(repr(key).encode()).hexdigest()[:32], "trial")
 
     def read_rules(self, policy: Policy, task: str) -> DataRules:
         """Return the rules under which a task's code runs."""

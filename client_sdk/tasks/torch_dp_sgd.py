@@ -57,7 +57,8 @@ class TaskDpSgd:
 
     task: TorchTask
 
-    def calibrate(self, job: TrainingJob) -> DpSgdParameters:
+    def calibrate(self, job: TrainingJob, num_units: int = 0) -> DpSgdParameters:
+        """Return a round's parameters for the training set, or for one with ``num_units``."""
         if job.privacy is None:
             raise ConfigError("DP-SGD needs privacy settings, but job.privacy is None")
         if self.task.train_function is not None:
@@ -68,8 +69,9 @@ class TaskDpSgd:
             raise CannotLearn(cause, hint=fix)
         if len(data.examples):
             self.require_rehearsal(job, data)
-        people = self.task.find_units(data.examples, data.check)
-        num_units = len(data.examples if people is None else people)
+        if not num_units:
+            people = self.task.find_units(data.examples, data.check)
+            num_units = len(data.examples if people is None else people)
         terms = select_private_training(job).calibrate(num_units, job.round)
         if terms.momentum and find_structure(self.task.layout().with_structure(job.structure)).is_lora_only:
             terms = replace(terms, momentum=0.0)  # one step that overshoots can ruin a pretrained model

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager
 from functools import partial
@@ -25,8 +26,10 @@ from ...connection.reviewer.data_survey import compare_again
 from ...storage.home import SiteHome
 from ...studies.decisions import approve_study, decline_study, require_affordable, withdraw_study
 from ...studies.entries import Decision
-from ...studies.overview import StudyReader
+from ...studies.overview import Study, StudyReader
+from ...tasks.local_trial.result import describe_progress
 from ..example_trial import require_sound_records
+from ..study_trial import awaits_trial, require_no_objection, try_study
 from .rendering import load_templates
 from .snapshot import Snapshot, read_revision, read_snapshot
 
@@ -45,6 +48,7 @@ class DecisionForm(Settings):
     epsilon: float | None = None
     accept_exposure: Literal["yes"] | None = None
     accept_columns: Literal["yes"] | None = None
+    overrule: Literal["yes"] | None = None
     reason: str = Field(default="", max_length=500)
 
     def record(self, home: SiteHome) -> Decision:
@@ -55,6 +59,8 @@ class DecisionForm(Settings):
             require_affordable(study)
             compare_again(home, self.study, study.task)
             require_sound_records(home, study)
+            if not self.overrule and study.sha256 == self.sha256:
+                require_no_objection(try_study(home, study, repeats_objection=True), "tick its box")
             return approve_study(
                 home,
                 self.study,
@@ -75,6 +81,8 @@ class _Views:
         self._home = home
         self._snapshot: Snapshot | None = None
         self._lock = asyncio.Lock()  # polls that arrive during the accounting wait for its result
+        self._trials: dict[str, threading.Thread] = {}  # by the study's digest
+        self._progress: dict[str, int] = {}
 
     async def show_studies(self, _request: Request) -> Response:
         return HTMLResponse(self.templates.get_template("studies.html").render(site=await self._read()))
@@ -87,10 +95,24 @@ class _Views:
         seen = request.query_params.get("seen", "")
         comparison = await asyncio.to_thread(read_comparison, self._home, study.runs)
         template = self.templates.get_template("study.html")
-        return HTMLResponse(template.render(site=site, study=study, seen=seen, comparison=comparison))
+        # Only the version that the administrator has opened is tried, so a server cannot start trials by changing it.
+        trial = self._follow_trial(study) if seen == study.sha256 else ""
+        return HTMLResponse(template.render(site=site, study=study, seen=seen, comparison=comparison, trial=trial))
+
+    def _follow_trial(self, study: Study) -> str:
+        """Start the local trial of a waiting study, once, and return its progress."""
+        key = study.sha256
+        if key not in self._trials and study.needs_decision and study.local_trial is None and awaits_trial(study):
+            arguments = self._home, study, partial(self._progress.__setitem__, key)
+            self._trials[key] = threading.Thread(target=try_study, args=arguments, daemon=True)
+            self._trials[key].start()
+        is_running = key in self._trials and self._trials[key].is_alive()
+        return describe_progress(self._progress.get(key, 0)) if is_running else ""
 
     async def decide(self, request: Request) -> Response:
         form = validate_json(DecisionForm, (await request.body()).decode(errors="replace"), "the decision")
+        if form.action == "approve" and form.sha256 in self._trials:
+            await asyncio.to_thread(self._trials[form.sha256].join)
         return PlainTextResponse((await asyncio.to_thread(form.record, self._home)).verdict)
 
     async def _read(self) -> Snapshot:
