@@ -28,6 +28,7 @@ _OUTCOMES = {
     "cancelled": "The query was cancelled.",
     "removed": "The researcher has removed this site from the study.",
 }
+# These labels precede the summary.
 ALERTS = (
     "plan insists",
     "trial objects",
@@ -35,7 +36,7 @@ ALERTS = (
     "waits because",
     "conflict",
     "column differs",
-)  # they precede the summary
+)
 DECISION = ("state", "progress", "decision", "digest")
 SECTIONS = {  # a label that is in none of them goes to the first
     "Request": (),

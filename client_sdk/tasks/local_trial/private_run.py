@@ -1,7 +1,7 @@
 """A study at one site, through the code of a real round, with small batches and the noise of the whole federation.
 
 Dividing the batch size and the noise multiplier by the same factor keeps the noise in each step (Sander et al. 2023).
-Shape suffixes: D trainable values.
+Shape suffixes: D trainable values, E extras.
 """
 
 from __future__ import annotations
@@ -15,12 +15,14 @@ import numpy as np
 
 from ....algorithms.interface import ServerRound, Tensors
 from ....algorithms.registry import algorithm_for
+from ....algorithms.scaling.histograms import NUM_BINS
 from ....algorithms.scaling.measuring_round import HISTOGRAMS, choose_scale
 from ....algorithms.tuning.run_structure import select_debiasing, with_structure
 from ....models.modelfile import Model
 from ....models.site_state import SiteState
 from ....plan import Plan
 from ....privacy.events import PoissonSampledGaussian
+from ...dpsgd.calibration import repeat_measurement
 from ...task import DpSgdParameters, LocalResult, Task, TrainingJob, job_seed
 from ...training.algorithm.runner import train_model
 from ..torch_dp_sgd import TaskDpSgd
@@ -88,7 +90,7 @@ class PrivateRun:
 
     def train_privately(self, received: Model, job: TrainingJob) -> LocalResult:
         """Train for a round."""
-        terms = self.private_terms(job)
+        terms, job = repeat_measurement(self.private_terms(job), job)
         self.limit.check(sum(one.steps * one.sampling_probability for one in terms.events) * self.num_sampled)
         return TaskTraining(self.task).run(received, replace(job, report=lambda _: self.limit.check()), terms)
 
@@ -124,7 +126,8 @@ class PrivateRun:
                 update_D, state = algorithm.update(state, round)
             trained = replace(result.model, trainable_D=np.asarray(model.trainable_D + rate * update_D, np.float32))
             if model.layout.needs_scale:
-                trained = trained.with_scale(choose_scale(model.scale, result.extras[HISTOGRAMS])[0])
+                histograms_E = result.extras[HISTOGRAMS][-model.layout.num_columns * NUM_BINS :]
+                trained = trained.with_scale(choose_scale(model.scale, histograms_E)[0])
             model, own = trained, job.state.advance()
             yield model
 

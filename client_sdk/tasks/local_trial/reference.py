@@ -64,7 +64,7 @@ class Reference:
 
 
 def measure_reference(module: nn.Module, data: Batches, held_out: Scorer, trained: Scorer) -> Reference | None:
-    """Train a module on ``data`` for up to half of the trial, and restore it. Return None if no constant can be fitted."""
+    """Train a module on ``data`` for up to half of the trial, and restore it. Return None if it has no last layer."""
     if (last := trained.find_last_layer(module)) is None:
         return None
     (layer, mean_C), limit = last, held_out.limit

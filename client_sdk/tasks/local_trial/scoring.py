@@ -97,7 +97,7 @@ class Scorer:
         return found[0] if found else None
 
     def fit_constant(self, module: nn.Module, layer: nn.Module, constant_C: Tensor) -> Tensor:
-        """Return the output of a layer that minimises the loss. The search starts from ``constant_C``, and changes it."""
+        """Return the output of a layer that minimises the loss, by a search that changes ``constant_C``."""
         tried: list[tuple[float, Tensor]] = []
 
         def closure() -> float:

@@ -121,8 +121,10 @@ class _Comparison:
         """Train with the federation's noise and, if that clearly loses most of the gain, without any."""
         reference, rounds = self.reference, self.plan.rounds
         noisy = self._train(run)
-        if noisy is None or not np.isfinite(share := reference.measure_share(noisy.losses_M)):
+        if noisy is None:
             raise OutOfTime
+        if not np.isfinite(share := reference.measure_share(noisy.losses_M)):
+            return cannot_tell("the private model's loss is not finite on some records")
         kept = "none" if share < 0.05 else "all" if share >= 0.95 else f"about {round(share, 1):.0%}"
         text = f"On your records, this plan keeps {kept} of what ordinary training gains"
         if noisy.round < rounds:
