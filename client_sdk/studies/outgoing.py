@@ -146,6 +146,7 @@ DISJOINTNESS = _exact("whether any record is both trained on and held out", When
 TIMING = _exact("how long each job takes, which hints at the site's size")
 REFUSAL = _exact("why the site refuses a job, or the type of error with which it fails")
 DOUBTS = _exact("findings of a trial on synthetic values that have the shapes of a few records", When.DP_SGD)
+APPROVAL = _exact("whether and when the site approves, which a trial on its records can influence", When.DP_SGD)
 DROWNING = _exact("whether the site has too few records to train all of a large network", When.TUNED)
 ROUNDED_SIZE = _exact("the number of training records or people, rounded up by at most 14%", When.DP_SGD)
 STRUCTURE = _exact("the model structure, which can show the size of a vocabulary")
@@ -187,7 +188,7 @@ FIELDS: tuple[tuple[str, str, Topic], ...] = (
     ("LayerReport", "head", (*STRUCTURE, *DOUBTS)),
     ("LayerReport", "is_drowned", DROWNING),
     ("StudyDecision", "run sha256", CONTROL),
-    ("StudyDecision", "state reason", POLICY),
+    ("StudyDecision", "state reason", (*POLICY, *APPROVAL)),
     ("Evaluation", "model_sha256", (*CONTROL, *MODEL)),
     ("Evaluation", "num_examples", (*METRICS, *SIZE)),
     ("Evaluation", "metrics", (*METRICS, *TRAINING_METRICS)),

@@ -588,6 +588,18 @@ MUTATIONS = {
     "exact-size-in-review": Mutation(
         "report_size", "test_a_site_states_its_rounded_size_only_after_its_approval", "round_up(", "float("
     ),
+    "script-overrules-the-local-trial": Mutation(
+        "require_no_objection", "test_only_a_person_overrules_the_local_trial"
+    ),
+    "new-seed-repeats-the-local-trial": Mutation(
+        "SurveyStore._locate_trial", "test_a_resubmitted_plan_gets_the_stored_trial", "include=_TRIED_KEYS", ""
+    ),
+    "changed-study-starts-a-local-trial": Mutation(
+        "_Views.show_study", "test_the_page_tries_only_the_version_that_was_opened", "seen == study.sha256", "True"
+    ),
+    "local-trial-without-an-interval": Mutation(
+        "scoring.is_positive", "test_a_loss_within_the_sampling_error_is_not_clear", "_T_QUANTILE", "0"
+    ),
     "no-learnability-check": Mutation("require_learnable", "test_a_task_without_a_gradient_on_one_example_is_refused"),
     "learnability-check-on-records": Mutation(
         "synthetic.synthesize", "test_the_check_shows_the_loss_no_value_of_a_record", "return ", "return template or "

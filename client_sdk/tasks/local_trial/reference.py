@@ -67,20 +67,24 @@ def measure_reference(module: nn.Module, data: Batches, held_out: Scorer, traine
     """Train a module on ``data`` for up to half of the trial, and restore it. Return None if it has no last layer."""
     if (last := trained.find_last_layer(module)) is None:
         return None
-    (layer, mean_C), limit = last, held_out.limit
+    (layer, mean_C), limit, state = last, held_out.limit, ModelState(module)
     initial_M = constant_M = held_out.score(module)
     trained_constant, offset_C = trained.score(module).mean(), 0 * mean_C
     best_C = trained.fit_constant(module, layer, mean_C.clone())
     with shift_output(layer, best_C, scale=0):
         if (losses_M := held_out.score(module)).mean() < initial_M.mean():
-            constant_M, trained_constant, offset_C = losses_M, trained.score(module).mean(), best_C - mean_C
+            constant_M, trained_constant = losses_M, trained.score(module).mean()
+    # A brief training has no steps to spare for the bias, so it starts from the constant.
+    if constant_M is losses_M and (last := trained.find_last_layer(module, training=True)) and last[0] is layer:
+        offset_C = best_C - last[1]
+    state.restore()
     num_values = sum(one.numel() for one in module.parameters() if one.requires_grad)
     lower_rate = min(0.003, 0.2 / math.sqrt(num_values))
-    state, scores, writes_state = ModelState(module), [constant_M], False
+    scores, writes_state = [constant_M], False
     buffers = {name for name, _ in module.named_buffers("model")}
     for rate, share in ((lower_rate, 1 / 3), (10 * lower_rate, 1 / 2)):
         limit.share = share
-        with suppress(OutOfTime), shift_output(layer, offset_C):  # a brief training has no steps to spare for the bias
+        with suppress(OutOfTime), shift_output(layer, offset_C):
             for _ in _train(module, data, held_out, rate):
                 scores.append(np.nan_to_num(held_out.score(module), nan=math.inf, posinf=math.inf))
         writes_state |= state.has_frozen_changes() or not buffers.isdisjoint(state.list_changes())

@@ -71,29 +71,30 @@ class Scorer:
         with torch.no_grad():
             return np.array([float(loss) for loss in self._compute_losses(module)])
 
-    def _compute_losses(self, module: nn.Module) -> Iterator[Tensor]:
+    def _compute_losses(self, module: nn.Module, *, training: bool = False) -> Iterator[Tensor]:
         device = self.task.checked_device
-        with isolated_randomness(0, device), module_mode(module, training=False):
+        with isolated_randomness(0, device), module_mode(module, training=training):
             for batch, (_, indices) in zip(self.batches, self.draws, strict=True):
                 self.limit.check(len(indices) / 3)  # there is no backward pass
                 with autocast(self.task.precision, device):
                     loss = self.task.loss(module, to_device(copy_batch(batch), device))
                 yield loss
 
-    def find_last_layer(self, module: nn.Module) -> tuple[nn.Module, Tensor] | None:
+    def find_last_layer(self, module: nn.Module, *, training: bool = False) -> tuple[nn.Module, Tensor] | None:
         """Return the last layer with parameters that the loss calls, and the mean of its output in each channel."""
         found: list[tuple[nn.Module, Tensor]] = []
 
         def record(layer: nn.Module, _args: Any, output: Any) -> None:
-            if isinstance(output, Tensor) and output.is_floating_point() and output.ndim > 1:
+            if isinstance(output, Tensor) and output.is_floating_point() and output.ndim > 1 and not output.is_nested:
                 found[:] = [(layer, output.movedim(_find_channels(layer), -1).flatten(0, -2).float().mean(0))]
 
-        with ExitStack() as hooks:
+        with ExitStack() as hooks, torch.no_grad():
             for layer in module.modules():
                 is_layer = isinstance(layer, nn.Linear) or not any(True for _ in layer.children())
                 if is_layer and list(layer.parameters()) and not isinstance(layer, torch.jit.ScriptModule):
                     hooks.enter_context(layer.register_forward_hook(record))
-            replace(self, draws=self.draws[:1], batches=self.batches[:1]).score(module)
+            first = replace(self, draws=self.draws[:1], batches=self.batches[:1])
+            list(first._compute_losses(module, training=training))
         return found[0] if found else None
 
     def fit_constant(self, module: nn.Module, layer: nn.Module, constant_C: Tensor) -> Tensor:

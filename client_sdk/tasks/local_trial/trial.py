@@ -131,8 +131,8 @@ class _Comparison:
             return TrialResult(f"{text}, after {noisy.round} of its {rounds} rounds.", share)
         if not reference.loses_most(noisy.losses_M):
             return TrialResult(f"{text}." + " They are too few to be sure." * (share < 0.5), share)
-        size = max(run.num_units, _AMPLE_UNITS)
-        exact = self._train(replace(run, num_units=size, batch_size=_NOISELESS_BATCH_SIZE, noise_share=0.0))
+        size = _NOISELESS_BATCH_SIZE if run.limit.elapsed < SECONDS else run.batch_size
+        exact = self._train(replace(run, num_units=max(run.num_units, _AMPLE_UNITS), batch_size=size, noise_share=0.0))
         if exact is not None and reference.measure_share(exact.losses_M) >= 0.5:
             return TrialResult(f"{text}. The noise is to blame, if the other sites are no larger than yours.", share)
         if exact is not None and exact.round == rounds and reference.loses_most(exact.losses_M):
@@ -141,7 +141,7 @@ class _Comparison:
             if reference.trained_constant - self.seen.score(module).mean() < reference.gain / 2:
                 cause = name_cause(self.plan, module, self.held_out, reference)
                 return TrialResult(f"{text}, and loses most of it even without noise. Probably {cause}.", share, True)
-        return TrialResult(f"{text}. The trial cannot tell whether the noise or your site's size is to blame.", share)
+        return TrialResult(f"{text}. The trial cannot tell whether that holds with the other sites' records.", share)
 
     def _train(self, run: PrivateRun) -> _Outcome | None:
         """Return the outcome after the last round, or an earlier one if that is good enough or the time is up."""

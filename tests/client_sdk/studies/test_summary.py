@@ -1,4 +1,4 @@
-"""The six answers of the approval page: each is true of its study, and the page loses no fact."""
+"""The answers of the approval page: each is true of its study, and the page loses no fact."""
 
 from __future__ import annotations
 
