@@ -257,7 +257,7 @@ def huber_loss(model: nn.Module, batch: Any) -> Tensor:
 
 def draw_organs() -> dict[str, Tensor]:
     label = torch.maximum(draw_disc(2.5), 2 * draw_disc(1.5))
-    return {"image": (label == 1) - (label == 2).float() + 0.5 * torch.randn_like(label), "label": label}
+    return {"image": (label == 1).float() - (label == 2).float() + 0.5 * torch.randn_like(label), "label": label}
 
 
 def build_segresnet() -> nn.Module:
