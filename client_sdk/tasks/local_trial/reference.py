@@ -47,7 +47,9 @@ class Reference:
     @property
     def has_gain(self) -> bool:
         """Whether ordinary training is clearly better than the constant."""
-        return is_positive(self.constant_M - self.ordinary_M)
+        # If all records have one label, the loss has no minimum, and any longer search gains a little on every batch.
+        has_one_label = 100 * np.ptp(self.constant_M) < self.gain < (self.initial - self.constant_M.mean()) / 10
+        return not has_one_label and is_positive(self.constant_M - self.ordinary_M)
 
     @property
     def gain(self) -> float:

@@ -40,9 +40,7 @@ def calls(monkeypatch):
     """Replace the worker's trial by an objection, and list its calls."""
     calls = []
     module = "foedus.client_sdk.diagnostics"
-    monkeypatch.setattr(
-        f"{module}.study_trial.call_task", lambda _task, call, _control: calls.append(call) or OBJECTION
-    )
+    monkeypatch.setattr(f"{module}.study_trial.call_task", lambda *arguments: calls.append(arguments) or OBJECTION)
     monkeypatch.setattr(f"{module}.example_trial.try_again", lambda *_: {})
     return calls
 
