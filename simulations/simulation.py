@@ -57,6 +57,7 @@ from .resolution import resolve_for_tasks, select_sites
 from .site_checks import (
     report_doubts,
     report_equal_rows,
+    report_trial,
     require_private_tasks,
     require_sound_tasks,
 )
@@ -193,7 +194,7 @@ def run(
         for task in filter(None, map(find_torch_task, admitted.values())) if initial.layout.base_state else ():
             raise_difference(task.compare_base(initial.layout.base_state))
     with use_labels(labels):
-        require_sound_tasks(plan, admitted)
+        require_sound_tasks(plan, admitted, initial)
         if plan.evaluation.every and any(map(find_torch_task, admitted.values())):
             from .task_split import divide_shared_test_sets  # needs PyTorch
 
@@ -207,6 +208,7 @@ def run(
         spec = report_doubts(spec, admitted)
         if runtime is not Runtime.LOCAL_FEDERATION:
             spec = report_noise(spec, admitted, initial.layout)
+        row_notices += report_trial(plan, admitted, initial)
     if runtime is Runtime.LOCAL_FEDERATION:
         history = _run_in_local_federation(plan, admitted, initial.with_labels(labels))
     else:

@@ -12,7 +12,8 @@ from typing import Any, Self
 
 from ...core.parameters import use_parameters, watch_parameters
 from ...errors import ConfigError
-from ...plan import Plan
+from ...plan import DEFAULT_MIN_SITES, Plan
+from ...planning.resolver import resolve
 from ..config.data_rules import InvalidRecords
 from ..connection.reviewer.data_survey import try_again
 from ..data.cache import use_data_scope
@@ -21,11 +22,13 @@ from ..data.people.copies import choose_row_rule
 from ..policy.code_approval import load_policy
 from ..storage.home import SiteHome
 from ..studies.overview import Study
+from ..studies.review_notes import read_notes
 from ..studies.surveys import Scope, list_scopes
 from ..task import Task, get_privacy_unit
 from ..tasks.column_check import describe_padding
 from ..tasks.placement import find_torch_task
 from ..trainer.call import Call, Control
+from ..trainer.local_trial import try_plan
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,16 +37,20 @@ class FindFaults(Call[dict[Scope, str]]):
 
     Attributes:
         compares_batches: Whether to run the checks that depend more on the task's code than on its records.
+        has_statistics: Whether the run starts from a model whose BatchNorm layers are trained.
+        tries_defaults: Whether an objection of the local trial to the default plan is a fault.
     """
 
     scopes: tuple[Scope, ...] = ("evaluation", "training", "dp-sgd")
     parameters: dict[str, Any] = field(default_factory=dict)
     compares_batches: bool = True
+    has_statistics: bool = False
+    tries_defaults: bool = False
 
     @classmethod
-    def for_plan(cls, plan: Plan, split: str = "check") -> Self:
+    def for_plan(cls, plan: Plan, split: str = "check", *, has_statistics: bool = False) -> Self:
         """Return the search that a plan needs on a dataset with this ``split``."""
-        return cls(list_scopes(plan, split), plan.training.parameters)
+        return cls(list_scopes(plan, split), plan.training.parameters, has_statistics=has_statistics)
 
     def perform(self, task: Task, control: Control) -> dict[Scope, str]:
         searches = {
@@ -84,7 +91,7 @@ class FindFaults(Call[dict[Scope, str]]):
                 return f"{found} {missing[meant]!r}. Correct the name in training.parameters, or state both."
         return ""
 
-    def _describe_training(self, task: Task, _control: Control) -> str:
+    def _describe_training(self, task: Task, control: Control) -> str:
         torch_task = find_torch_task(task)
         if torch_task is None or torch_task.train_function is not None:
             return ""
@@ -92,7 +99,14 @@ class FindFaults(Call[dict[Scope, str]]):
             return ""
         from ..trainer.example_scan import describe_training_fault  # imports torch
 
-        return describe_training_fault(torch_task, compares_batches=self.compares_batches)
+        fault = describe_training_fault(
+            torch_task, compares_batches=self.compares_batches, has_statistics=self.has_statistics
+        )
+        if fault or not self.tries_defaults:
+            return fault
+        plan = resolve(Plan(name="defaults", task=task.name), DEFAULT_MIN_SITES, task.initial(0).layout).plan
+        result = try_plan(task, plan, DEFAULT_MIN_SITES, control=control)
+        return f"The local trial objects to the default plan. {result.text}" if result.objects else ""
 
 
 def _describe_records(task: Task, _control: Control) -> str:
@@ -132,6 +146,7 @@ def require_sound_records(home: SiteHome, study: Study) -> None:
     if plan is None or study.spent_epsilon:
         return
     policy = load_policy(home, keep_copies=False)
-    search = FindFaults.for_plan(plan, policy.limits_of(policy.dataset_of(plan.task)).split)
+    split, notes = policy.limits_of(policy.dataset_of(plan.task)).split, read_notes(home, study.runs[-1])
+    search = FindFaults.for_plan(plan, split, has_statistics=notes.has_statistics)
     if search.scopes and (faults := try_again(home, plan.task, search)):
         raise refuse_faults(plan.task, "this site", faults)

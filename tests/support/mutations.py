@@ -63,6 +63,9 @@ MUTATIONS = {
     "loss-that-is-no-mean-trains": Mutation(
         "batch_effects._reads_same_outputs", "test_a_loss_that_is_no_mean_over_examples_is_a_fault"
     ),
+    "code-widens-the-scale": Mutation(
+        "histograms._limit_outliers", "test_codes_for_missing_values_are_no_mode", "_SINGLE", "1000"
+    ),
     "page-shows-unsigned-names": Mutation(
         "members.save_members",
         "test_only_current_signed_names_are_shown_and_they_change_no_digest",
@@ -116,6 +119,18 @@ MUTATIONS = {
         "test_a_person_changes_the_sum_by_at_most_one_and_gets_the_charged_noise",
         "noisy_FH.numpy()",
         "sum_FH",
+    ),
+    "scales-carry-state": Mutation(
+        "ScaleReader.compute_loss",
+        "test_one_record_moves_the_histograms_by_at_most_one",
+        "self._state.restore()",
+        "pass",
+    ),
+    "rescaled-warm-start": Mutation(
+        "scaling._choose_scales", "test_a_warm_start_keeps_its_weights", "not _is_new(layer, views)", "False"
+    ),
+    "unnormalized-batch-norm": Mutation(
+        "describe_batch_norm", "test_a_needed_batch_norm_is_refused_with_its_replacement", "size > LARGEST", "False"
     ),
     "formula-evades-cell-size": Mutation("derived.list_formulas", "test_min_cell_size_rules_out_a_formula"),
     "similar-subgroups": Mutation("flow_checks.check_flow", "test_subgroups_that_differ_by_one_person_are_refused"),
@@ -347,7 +362,7 @@ MUTATIONS = {
         "_weigh_groups", "test_forged_scores_remove_no_upload_and_lower_only_f", "dict(descriptor.scores)", "{}"
     ),
     "uncentred-uploads": Mutation(
-        "undo_precondition",
+        "undo_centres",
         "test_noise_is_the_same_in_every_coordinate_at_every_site_and_the_server_undoes_the_units",
         "tuning.centres.items()",
         "()",
@@ -587,6 +602,18 @@ MUTATIONS = {
     ),
     "exact-size-in-review": Mutation(
         "report_size", "test_a_site_states_its_rounded_size_only_after_its_approval", "round_up(", "float("
+    ),
+    "script-overrules-the-local-trial": Mutation(
+        "require_no_objection", "test_only_a_person_overrules_the_local_trial"
+    ),
+    "new-seed-repeats-the-local-trial": Mutation(
+        "SurveyStore._locate_trial", "test_a_resubmitted_plan_gets_the_stored_trial", "include=_TRIED_KEYS", ""
+    ),
+    "changed-study-starts-a-local-trial": Mutation(
+        "_Views.show_study", "test_the_page_tries_only_the_version_that_was_opened", "seen == study.sha256", "True"
+    ),
+    "local-trial-without-an-interval": Mutation(
+        "scoring.is_positive", "test_a_loss_within_the_sampling_error_is_not_clear", "_T_QUANTILE", "0"
     ),
     "no-learnability-check": Mutation("require_learnable", "test_a_task_without_a_gradient_on_one_example_is_refused"),
     "learnability-check-on-records": Mutation(
