@@ -28,8 +28,8 @@ SMALLEST_COLUMN, WIDEST_RATIO = 1 / 32, 6.0
 SMALLEST_TARGET = 0.2
 _LEAST_MISFIT = 1.5  # of the initial outputs, in scales of the targets; the best constant has 1
 _SIGNIFICANT, _LONGEST_TAIL = 4.5, 64.0  # a bin's least count in deviations, and its largest value in column sizes
-_MOSTLY = 0.75
-_DOUBT = 10.0  # noise cuts off the tails, which makes a column look narrow
+_MOSTLY = 0.75  # of a column's values
+_CUTTING_NOISE = 0.07  # about this much cuts off the tails, which makes a column look narrow
 _POWERS = 4.0 ** (_LOWEST_POWER + np.arange(_COARSE.size // 2))
 _VALUES_K = np.concatenate([[0, 1], _POWERS, -_POWERS])  # the flags, and the middles of the coarse bins
 
@@ -97,7 +97,7 @@ def estimate_spreads(histograms_E: Vector | Floats) -> Columns:
     # If nearly all values are equal, the estimate may describe the noise beside them.
     is_flag_I = (_FINE.read(counts_IH).max(axis=1) > _MOSTLY * totals_I) & (4 * scales_I < np.abs(centres_I))
     least_I = np.maximum(least_I, is_flag_I * np.maximum(1, np.abs(centres_I) / 4))
-    least_I = np.maximum(least_I, np.minimum(0.5, (_DOUBT * noises_I) ** 2) * np.abs(centres_I))
+    least_I = np.maximum(least_I, np.minimum(0.5, (noises_I / _CUTTING_NOISE) ** 4) * np.abs(centres_I))
     is_known_I = (scales_I > 0) & (noises_I < MOST_NOISE)
     large_I = shares_IK @ (np.abs(_VALUES_K) > LARGE_VALUE)
     return Columns(centres_I, np.maximum(scales_I, least_I), is_known_I, large_I, shares_IK[:, 0])

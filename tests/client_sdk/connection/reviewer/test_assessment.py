@@ -895,7 +895,7 @@ def test_the_structure_is_that_of_a_typical_record(site):
     task = make_stays([1] + [10] * 99)
     site.configure(task)
     plan = make_tuned_plan(task)
-    assert site.review(plan).structure == "head=2,first=0"
+    assert site.review(plan).structure == "head=2,first=0,inputs"
 
 
 def test_the_head_is_that_of_a_typical_record():
