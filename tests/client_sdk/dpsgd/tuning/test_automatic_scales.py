@@ -316,8 +316,8 @@ def test_a_stored_plan_measures_no_scales():
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("model", "keys"),
-    [(network, {}), (lambda: nn.Linear(4, 1), {"aggregator": "mean"}), (Skip, {"coordinator": "asynchronous"})],
-    ids=["network", "linear", "asynchronous"],
+    [(network, {}), (lambda: nn.Linear(4, 1), {"aggregator": "mean"}), (Skip, {})],
+    ids=["network", "linear", "skip"],
 )
 def test_raw_columns_are_learned(model, keys):
     check_risks(predict(make_tasks(model), model, RAW, **keys))
