@@ -29,7 +29,7 @@ RESTRICTED = _ALONG_DIMENSION | frozenset(
     embedding embedding_renorm embedding_bag embedding_bag_forward_only nll_loss_forward nll_loss2d_forward
     nll_loss_backward nll_loss2d_backward multi_margin_loss multilabel_margin_loss_forward index_fill index index_put
     index_put_impl take put max_unpool2d max_unpool3d masked_scatter binary_cross_entropy bernoulli multinomial
-    assert_async div floor_divide remainder fmod
+    assert_async div floor_divide remainder fmod multi_margin_loss_backward multilabel_margin_loss_backward
     """.split()  # noqa: SIM905
 )
 
@@ -105,8 +105,9 @@ def list_valid_arguments(name: str, args: Sequence[Any], kwargs: Any) -> Iterato
         first = int("backward" in name)
         scores, targets, _, _, ignored = args[first : first + 5]
         yield first + 1, targets.where(targets == ignored, _clamp(targets, scores.shape[min(1, scores.dim() - 1)]))
-    elif name in ("multi_margin_loss", "multilabel_margin_loss_forward"):
-        yield 1, _clamp(args[1], math.prod(args[0].shape[-1:]), 0 if name == "multi_margin_loss" else -1)
+    elif "_margin_loss" in name and name in RESTRICTED:
+        first = int("backward" in name)
+        yield first + 1, _clamp(args[first + 1], math.prod(args[first].shape[-1:]), -int("multilabel" in name))
     elif name in _ALONG_DIMENSION or name == "index_fill":
         size = args[0].shape[args[1]] if args[0].dim() else 1
         yield 2, _clamp(args[2], size, -size if name == "index_fill" else 0)

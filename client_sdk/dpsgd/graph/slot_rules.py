@@ -473,6 +473,27 @@ def _map_loss(call: Call) -> Step | None:
     return Step(compute, (), map_views(lambda view: Rows(view.expand(shape)), call.args) | {"reduction": _NONE})
 
 
+@_register(
+    "multi_margin_loss multi_margin_loss_backward multilabel_margin_loss_forward multilabel_margin_loss_backward"
+)
+def _map_margin_loss(call: Call) -> Step | None:
+    if len(call.args["self"].shape) != 2 or not call.args["target"].shape:
+        return None
+    reduction, rows = call.args["reduction"], call.args["self"].shape[0]
+
+    def compute(**named: Any) -> Any:
+        if "backward" in call.name:
+            return call.func(**named | {"grad_output": named["grad_output"] / (rows if reduction == _MEAN else 1)})
+        found = call.func(**named)
+        losses, *others = found if isinstance(found, tuple) else (found,)
+        reduce = torch.mean if reduction == _MEAN else torch.sum
+        return losses if reduction == _NONE else reduce(losses.view(call.size, rows), 1), *others
+
+    own = {key: _join(call.args[key]) for key in ("self", "target", "is_target") if key in call.args}
+    own |= {key: _join(call.args[key].expand((rows,))) for key in {"grad_output"} & call.args.keys()}
+    return Step(compute, (), call.args | own | {"reduction": _NONE})
+
+
 @_register("nll_loss_forward nll_loss2d_forward nll_loss_backward nll_loss2d_backward")
 def _map_class_loss(call: Call) -> Step | None:
     args = dict(call.args)

@@ -105,8 +105,9 @@ def _find_empty(name: str, args: Any, kwargs: Mapping[str, Any]) -> Tensor | Non
     if name == "mean" or kwargs.get("reduction") in ("mean", "batchmean"):
         if not first.numel():
             return first.new_ones((), dtype=torch.bool)  # type: ignore[no-any-return]
-        if "ignore_index" in kwargs and _is_local(args[1]):
-            return args[1].long().eq(kwargs["ignore_index"]).all()  # type: ignore[no-any-return]
+        if "ignore_index" in kwargs and _is_local(target := args[2 if name == "linear_cross_entropy" else 1]):
+            ignored = -100 if kwargs["ignore_index"] is None else kwargs["ignore_index"]
+            return target.long().eq(ignored).all()  # type: ignore[no-any-return]
     return None
 
 

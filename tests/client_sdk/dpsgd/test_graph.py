@@ -249,6 +249,57 @@ def test_common_layers_do_not_run_once_per_example(name):
     assert not looped
 
 
+def signs(x):
+    return x[:, 0, :3].sign()
+
+
+def list_classes(y):
+    return torch.stack([y, torch.where(y > 0, 0, -1), -torch.ones_like(y)], 1)
+
+
+LOSSES = {
+    "binary_cross_entropy": lambda z, x, y: (z.sigmoid(), x[:, 0, :3].sigmoid()),
+    "binary_cross_entropy_with_logits": lambda z, x, y: (z, x[:, 0, :3].sigmoid()),
+    "cosine_embedding_loss": lambda z, x, y: (z, x[:, 0, :3], 2 * (y > 0) - 1),
+    "cross_entropy": lambda z, x, y: (z, y),
+    "gaussian_nll_loss": lambda z, x, y: (z, x[:, 0, :3], z.flip(1).exp()),
+    "hinge_embedding_loss": lambda z, x, y: (z, signs(x)),
+    "huber_loss": lambda z, x, y: (z, x[:, 0, :3]),
+    "kl_div": lambda z, x, y: (z.log_softmax(1), x[:, 0, :3].softmax(1)),
+    "l1_loss": lambda z, x, y: (z, x[:, 0, :3]),
+    "linear_cross_entropy": lambda z, x, y: (z, torch.ones(3, 3).tril(), y),
+    "margin_ranking_loss": lambda z, x, y: (z, z.flip(1), signs(x)),
+    "mse_loss": lambda z, x, y: (z, x[:, 0, :3]),
+    "multi_margin_loss": lambda z, x, y: (z, y),
+    "multilabel_margin_loss": lambda z, x, y: (z, list_classes(y)),
+    "multilabel_soft_margin_loss": lambda z, x, y: (z, signs(x).relu()),
+    "nll_loss": lambda z, x, y: (z.log_softmax(1), y),
+    "poisson_nll_loss": lambda z, x, y: (z, (3 * x[:, 0, :3].abs()).round(), True, True),
+    "smooth_l1_loss": lambda z, x, y: (z, x[:, 0, :3]),
+    "soft_margin_loss": lambda z, x, y: (z, signs(x)),
+    "triplet_margin_loss": lambda z, x, y: (z, x[:, 0, :3], x[:, 1, :3]),
+    "triplet_margin_with_distance_loss": lambda z, x, y: (z, x[:, 0, :3], x[:, 1, :3]),
+}
+
+
+@pytest.mark.filterwarnings("ignore:reduction")
+@pytest.mark.parametrize("reduction", ["mean", "sum", "none"])
+@pytest.mark.parametrize("name", [name for name in LOSSES if hasattr(F, name)])
+def test_built_in_losses_do_not_run_once_per_example(name, reduction):
+    def loss(model, x, y):
+        return getattr(F, name)(*LOSSES[name](model(x), x, y), reduction=reduction).sum()
+
+    with watch_loops() as looped:
+        assert len(compare_with_loop(Network(), loss)) == 1
+    assert not looped
+
+
+@pytest.mark.parametrize("name", ["multi_margin_loss", "multilabel_margin_loss"])
+def test_a_margin_target_out_of_range_stays_with_its_example(name):
+    passes = compare_with_loop(Network(), lambda model, x, y: getattr(F, name)(*LOSSES[name](model(x), x, y + 1)))
+    assert not passes[0].error
+
+
 def test_other_bags_match_the_loop():
     compare_with_loop(Network(partial(nn.EmbeddingBag, 4, 4)), embed(5, torch.arange(5)))
     compare_with_loop(Network(partial(nn.EmbeddingBag, 4, 4, mode="max")), embed((1, 5)))
