@@ -6,11 +6,12 @@ Shape suffixes: P pairs of examples, T trainable tensors, K values in the sketch
 
 from __future__ import annotations
 
+import math
 import time
-from collections.abc import Callable, Hashable, Iterator, Sequence
+from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
-from itertools import product
+from itertools import cycle, islice, product
 from typing import Any
 
 import torch
@@ -43,32 +44,57 @@ READS_PADDING = (
 )
 
 _MAX_UNEXPLAINED = 0.5  # of a tensor's gradient
-_MAX_DEVIATION = 0.1  # of a pair's gradients; sample weights of 1 and 1.2 stay below it
+_MAX_DEVIATION = 0.05  # of a pair's gradients; sample weights of 1 and 1.2 stay below it
 _MAX_SHIFT = 0.25  # of the distance between the outputs of two examples
+_LEAST_GAIN, _MAX_LOST = 0.1, 0.25  # of a constant's loss, and of the gain over it
 _NEGLIGIBLE = 1e-3  # of the whole gradient; a smaller tensor may hold only rounding errors
-_MAX_PADDED = 16
+_MAX_PADDED, _NUM_STEPS = 16, 200
 
 
-def describe_batch_effect(passes: Passes, examples: Sequence[Any], seconds: float) -> str:
+def describe_batch_effect(passes: Passes, examples: Sequence[Any], extremes: Sequence[Any], seconds: float) -> str:
     """Return how a batch changes what the task does with these examples, and the fix, or ""."""
     collate = partial(collate_copies, passes.data.collate)
-    groups: dict[Hashable, list[Any]] = {}
-    for example in examples:
-        groups.setdefault(describe_schema(collate([example])), []).append(example)
-    pairs = [pair for group in groups.values() for pair in zip(group[::2], group[1::2], strict=False)]
+
+    def group_by_shape(examples: Sequence[Any]) -> list[list[Any]]:
+        groups: dict[Hashable, list[Any]] = {}
+        for example in examples:
+            groups.setdefault(describe_schema(collate([example])), []).append(example)
+        return list(groups.values())
+
+    pairs = [pair for one in group_by_shape([*extremes, *examples]) for pair in zip(one[::2], one[1::2], strict=False)]
     if fault := _compare_pairs(passes, _until(seconds, pairs)):
         return fault
-    longest = max(groups.values(), key=lambda group: _count_values(collate(group[:1])))
-    shorter = [example for group in groups.values() if group is not longest for example in group]
-    shorter = shorter[:: len(shorter) // _MAX_PADDED + 1]
-    return READS_PADDING if measure_shift(passes, _until(seconds, shorter), longest[0]) > _MAX_SHIFT else ""
+    groups = group_by_shape(examples)
+    longest = max(groups, key=lambda group: _count_values(collate(group[:1])))
+    shorter = [example for group in groups if group is not longest for example in group]
+    if measure_shift(passes, _until(seconds, shorter[:: len(shorter) // _MAX_PADDED + 1]), longest[0]) <= _MAX_SHIFT:
+        return ""
+    if any(isinstance(one, nn.RNNBase | nn.RNNCellBase) for one in passes.runner.model.modules()):
+        return READS_PADDING  # whether a trained state outlasts the padding varies from run to run
+    # Many outputs that move at random weights, such as a maximum over time, still predict well after training.
+    with suppress_rejection():
+        if _measure_lost_gain(passes, _until(2 * seconds, cycle(groups)), shorter, longest[0]) < _MAX_LOST:
+            return ""
+    return READS_PADDING
+
+
+def find_extremes(load: Callable[[list[int]], Any], indices: Iterable[int], seconds: float) -> list[int]:
+    """Return the examples in which each tensor has its highest and its lowest sum, such as those of a rare class."""
+    sums: dict[int, dict[int, float]] = {}
+    for index in _until(seconds, indices):
+        with suppress_rejection():
+            for place, leaf in enumerate(batch_leaves(load([index]))):
+                if isinstance(leaf, Tensor):
+                    sums.setdefault(place, {})[index] = float(leaf.nansum())
+    return [choose(found, key=found.__getitem__) for found in sums.values() for choose in (max, min)]
 
 
 def _compare_pairs(passes: Passes, pairs: Iterator[Sequence[Any]]) -> str:
-    """Compare the gradient of each pair with those of two copies of either example.
+    """Compare the gradient of a batch of both examples with those of batches that hold copies of either one.
 
-    For a mean or a sum over examples, the first is the average of the others. A mean over tokens or known labels
-    has that property only for examples of which it reads the same outputs.
+    For a mean or a sum over examples, the first is an average of the others. A mean over tokens or known labels has
+    that property only for examples of which it reads the same outputs. The batch holds one example twice, because
+    balancing the classes would not change a batch of two.
     """
 
     def differentiate(examples: Sequence[Any], seed: int = 0) -> Tensor | None:
@@ -79,12 +105,13 @@ def _compare_pairs(passes: Passes, pairs: Iterator[Sequence[Any]]) -> str:
     found: list[list[Any]] = []
     is_mean = True
     for pair in pairs:
-        sketches: list[Any] = [*map(differentiate, (pair, [pair[0]] * 2, [pair[1]] * 2))]
-        sketches.append(differentiate(pair, len(found) + 1))
+        mixed = [*pair, pair[0]]
+        sketches: list[Any] = [*map(differentiate, (mixed, [pair[0]] * 3, [pair[1]] * 3))]
+        sketches.append(differentiate(mixed, len(found) + 1))
         if all(one is not None and one.shape == sketches[0].shape for one in sketches):
             found.append(sketches)
             both, first, second, _ = sketches
-            if is_mean and (2 * both - first - second).norm() > _MAX_DEVIATION * (first.norm() + second.norm()):
+            if is_mean and (both - (2 * first + second) / 3).norm() > _MAX_DEVIATION * (first.norm() + second.norm()):
                 is_mean = not _reads_same_outputs(passes, pair)
     if not found:
         return ""
@@ -97,7 +124,10 @@ def _compare_pairs(passes: Passes, pairs: Iterator[Sequence[Any]]) -> str:
 
 
 def _reads_same_outputs(passes: Passes, pair: Sequence[Any]) -> bool:
-    """Return whether the last layers give one vector per example, and the loss reads the same entries of both."""
+    """Return whether the last layers give one vector per example, and the loss reads the same entries of both.
+
+    A loss that reads some log-probabilities, but more than one, counts the words of a bag of words.
+    """
     edges: dict[Any, GradientEdge] = {}
 
     def record(module: nn.Module, _args: Any, output: Any) -> None:
@@ -112,8 +142,12 @@ def _reads_same_outputs(passes: Passes, pair: Sequence[Any]) -> bool:
             if (node := nodes.pop()) is not None and node not in seen:
                 seen.add(node)
                 nodes += [] if node in edges else [one for one, _ in node.next_functions]
-        grads = torch.autograd.grad(loss, [edge for node, edge in edges.items() if node in seen])
-        return all(len(one) == 2 and one.squeeze().ndim <= 2 and torch.equal(*(one != 0)) for one in grads)
+        outputs = [edge for node, edge in edges.items() if node in seen]
+        logs = [GradientEdge(node, 0) for node in seen if node.name() in ("LogBackward0", "LogSoftmaxBackward0")]
+        masks = [grad != 0 for grad in torch.autograd.grad(loss, [*outputs, *logs])]
+        return all(
+            len(one) == 2 and one.squeeze().ndim <= 2 and torch.equal(*one) for one in masks[: len(outputs)]
+        ) and not any(one.ndim > 1 and 2 < one.sum() < one.numel() for one in masks[len(outputs) :])
     return False
 
 
@@ -130,6 +164,43 @@ def _measure_unexplained(both_PTK: Tensor, first_PTK: Tensor, second_PTK: Tensor
         from_second_PTK = project(both_PTK - from_first_PTK, second_PTK)
     unexplained_T = (both_PTK - from_first_PTK - from_second_PTK).norm(dim=(0, 2))
     return float((unexplained_T / (both_PTK.norm(dim=(0, 2)) + _NEGLIGIBLE * both_PTK.norm())).nan_to_num().max())
+
+
+def _measure_lost_gain(
+    passes: Passes, batches: Iterator[Sequence[Any]], examples: Sequence[Any], longest: Any
+) -> float:
+    """Train on unpadded batches, and return the share of the gain over a constant that padding to ``longest`` loses."""
+    model, outputs = passes.runner.model, list[Tensor]()
+
+    @torch.no_grad()
+    def score(examples: Sequence[Any], beside: Any = None) -> float:
+        batches = ([one, one, one, one if beside is None else beside] for one in examples)
+        with module_mode(model, training=False):
+            return sum(float(_run_forward(passes, batch).sum()) for batch in batches) / len(examples)
+
+    def average(_module: nn.Module, _args: Any, output: Any) -> Tensor | None:
+        if not isinstance(output, Tensor) or output.ndim > 2:
+            return None
+        outputs.append(output.mean(0))
+        return torch.stack(outputs).mean(0).expand_as(output)
+
+    parameters = [one for one in model.parameters() if one.requires_grad]
+    optimizer = torch.optim.Adam(parameters, min(0.01, 2 / math.sqrt(sum(map(Tensor.numel, parameters)))))
+    with ExitStack() as stack, torch.enable_grad():
+        stack.callback(passes.state.restore)
+        stack.callback(optimizer.zero_grad)
+        constant = score(examples)
+        for step, batch in enumerate(islice(batches, _NUM_STEPS)):
+            optimizer.zero_grad()
+            _run_forward(passes, batch[:_MAX_PADDED], step).sum().backward()  # type: ignore[no-untyped-call]
+            if nn.utils.clip_grad_norm_(parameters, 1.0).isfinite():
+                optimizer.step()
+        alone, padded = score(examples), (4 * score(examples, longest) - score([longest])) / 3
+        with suppress_rejection(), model.register_forward_hook(average):
+            score(examples)  # collects the outputs
+            if outputs:
+                constant = min(constant, score(examples))
+    return (padded - alone) / (constant - alone) if constant - alone > _LEAST_GAIN * abs(constant) else math.inf
 
 
 def measure_shift(passes: Passes, examples: Iterator[Any], longest: Any) -> float:
@@ -193,7 +264,7 @@ def _count_values(batch: Any) -> int:
     return sum(leaf.numel() for leaf in batch_leaves(batch) if isinstance(leaf, Tensor))
 
 
-def _until(seconds: float, items: Sequence[Any]) -> Iterator[Any]:
+def _until(seconds: float, items: Iterable[Any]) -> Iterator[Any]:
     """Yield two items, and more while time remains."""
     deadline = time.monotonic() + seconds
     return (item for number, item in enumerate(items) if number < 2 or time.monotonic() < deadline)

@@ -39,7 +39,7 @@ from ..training.loading import CPU, Batches
 from ..training.rng import isolated_randomness
 from ..training.schedule import Indices
 from ..training.standardize import list_layers, substitute_outputs
-from .batch_effects import describe_batch_effect
+from .batch_effects import describe_batch_effect, find_extremes
 
 _SPREAD = 256  # examples that are tried first, from all over the dataset
 _AT_ONCE = 16  # the most examples between two looks at the clock
@@ -127,8 +127,11 @@ def describe_training_fault(task: TorchTask, *, compares_batches: bool) -> str:
         runner, examples = AutocastRunner(module, task.precision, device), distinct_examples(data)
         with trial_mode(runner, data):
             usable = [index for index, norm in scan.norms.items() if math.isfinite(norm)][:_FEWEST]
-            sample = [read_example(examples, index) for index in usable]
-            return describe_batch_effect(open_passes(runner, task.private_losses, data), sample, _SECONDS)
+            searched = random.Random(0).sample(range(scan.total), min(_MOST, scan.total))
+            extremes = find_extremes(replace(data, examples=examples, order=None).load, searched, _SECONDS / 5)
+            read = partial(read_example, examples)
+            passes = open_passes(runner, task.private_losses, data)
+            return describe_batch_effect(passes, [*map(read, usable)], [*map(read, extremes)], _SECONDS)
 
 
 def scan_training_set(

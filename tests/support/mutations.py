@@ -63,6 +63,12 @@ MUTATIONS = {
     "loss-that-is-no-mean-trains": Mutation(
         "batch_effects._reads_same_outputs", "test_a_loss_that_is_no_mean_over_examples_is_a_fault"
     ),
+    "harmful-padding-trains": Mutation(
+        "batch_effects._measure_lost_gain",
+        "test_padding_is_a_fault_only_if_it_harms_the_trained_model",
+        "padded - alone",
+        "0",
+    ),
     "code-widens-the-scale": Mutation(
         "histograms._limit_outliers", "test_codes_for_missing_values_are_no_mode", "_SINGLE", "1000"
     ),

@@ -169,6 +169,12 @@ NO_MEANS = {
         lambda logits, risks, y, t, e: masked_mean((risks - t).square(), 1 + 9 * e) + entropy(logits, y)
     ),
     "mean per class": on_outputs(lambda logits, _r, y, *_: sum(entropy(logits[y == c], y[y == c]) for c in y.unique())),
+    "mean over the classes that occur": on_outputs(
+        lambda logits, _r, y, *_: torch.stack([entropy(logits[y == c], y[y == c]) for c in y.unique()]).mean()
+    ),
+    "weights from the batch's classes": on_outputs(
+        lambda logits, _r, y, *_: masked_mean(entropy(logits, y, reduction="none"), 1 / (y == y[:, None]).sum(1))
+    ),
 }
 SEPARATE = {
     "sum": on_outputs(lambda logits, _r, y, *_: entropy(logits, y, reduction="sum")),
@@ -188,6 +194,7 @@ SEPARATE = {
     "weight penalty": lambda m, b: entropy(m(b[0])[0], b[1]) + sum(one.square().sum() for one in m.parameters()),
     "random target": on_outputs(lambda _l, risks, *_: (risks - torch.randint(-9, 9, risks.shape)).square().mean()),
     "mixup": mix_up,
+    "auxiliary output": on_outputs(lambda logits, risks, y, t, _e: entropy(logits, y) + 0.4 * (risks - t).abs().mean()),
 }
 
 
@@ -200,6 +207,26 @@ def test_only_a_loss_that_compares_examples_is_a_fault(name):
 @pytest.mark.parametrize("name", NO_MEANS)
 def test_a_loss_that_is_no_mean_over_examples_is_a_fault(name):
     assert "no mean over the examples" in find_fault(make_task(model=TwoHeads, loss=NO_MEANS[name]))
+
+
+def test_a_weight_that_few_examples_have_is_found():
+    def loss(model, batch):
+        return masked_mean(entropy(model(batch[0]), batch[1], reduction="none"), 1 + 99 * batch[1])
+
+    for rare in (5, 401, 777):
+        data = TensorDataset(draw(900).tensors[0], (torch.arange(900) == rare).long())
+        assert "no mean over the examples" in find_fault(make_task(loss=loss, train_data=lambda data=data: data))
+
+
+@pytest.mark.parametrize("take_log", [lambda x: x.log_softmax(1), lambda x: (x.softmax(1) + 1e-10).log()])
+def test_a_topic_models_mean_over_words_is_no_fault(take_log):
+    counts = torch.poisson(torch.linspace(0.2, 1.5, 80)[:, None].expand(80, 30), torch.Generator().manual_seed(0))
+    task = make_task(
+        model=lambda: nn.Sequential(nn.Linear(30, 4), nn.Softmax(1), nn.Linear(4, 30)),
+        loss=lambda model, batch: -(batch[0] * take_log(model(batch[0]))).sum() / batch[0].sum(),
+        train_data=lambda: TensorDataset(counts),
+    )
+    assert not find_fault(task)
 
 
 @pytest.mark.parametrize("shape", [(-1, 9), (-1, 12, 9)])
@@ -264,6 +291,34 @@ def test_only_an_output_that_depends_on_the_padding_is_a_fault(name):
     task = make_task(model=lambda: Series((READING | IGNORING)[name]), loss=loss, collate=collate)
     fault = find_fault(replace(task, train_data=lambda: stays))
     assert "depends on the padding" in fault if name in READING else not fault
+
+
+class TextCnn(nn.Module):
+    def __init__(self, pool):
+        super().__init__()
+        self.pool, self.words, self.head = pool, nn.Embedding(20, 8, padding_idx=0), nn.Linear(24, 2)
+        self.filters = nn.ModuleList(nn.Conv1d(8, 8, size) for size in (3, 4, 5))
+
+    def forward(self, texts):
+        return self.head(torch.cat([self.pool(one(self.words(texts).mT).relu(), 2) for one in self.filters], 1))
+
+
+@pytest.mark.parametrize(("pool", "longest"), [(torch.amax, 16), (torch.amax, 60), (torch.mean, 60)])
+def test_padding_is_a_fault_only_if_it_harms_the_trained_model(pool, longest):
+    def collate(notes):
+        texts, labels = zip(*notes, strict=True)
+        return pad_sequence(texts, batch_first=True), torch.tensor(labels)
+
+    generator = torch.Generator().manual_seed(0)
+    notes = [(torch.randint(2, 20, [(5, 7, longest)[n % 3]], generator=generator), n % 2) for n in range(100)]
+    for text, _ in notes[1::2]:
+        text[::4] = 1
+    module = TextCnn(pool)
+    before = nn.utils.parameters_to_vector(module.parameters())
+    fault = find_fault(make_task(model=lambda: module, train_data=lambda: notes, collate=collate))
+    assert "depends on the padding" in fault if pool is torch.mean else not fault
+    assert torch.equal(nn.utils.parameters_to_vector(module.parameters()), before)
+    assert all(one.grad is None for one in module.parameters())
 
 
 @pytest.mark.parametrize(
