@@ -48,7 +48,8 @@ def run_study(program: Program) -> dict[str, Any]:
         score = program.score(simulate(program, seed=0), examples)
     except FoedusError as error:
         return {"ordinary": ordinary, "error": f"{type(error).__name__}: {error}"}
-    return {"ordinary": ordinary, "score": score, "share": (score - constant) / (ordinary - constant)}
+    share = {"share": (score - constant) / (ordinary - constant)} if ordinary > constant else {}
+    return {"ordinary": ordinary, "score": score, **share}
 
 
 def run_trial(program: Program, seed: int) -> dict[str, Any]:
