@@ -85,6 +85,8 @@ AUTO_ROUNDS = 31  # of a plan that leaves them out; submission lowers them for a
 AUTO_SCHEDULE = "auto-schedule"  # the algorithm of a plan without DP that leaves out its rounds
 MOST_AUTO_ROUNDS = 60  # of such a plan, which ends once its validation loss stops falling
 AUTO_EVALUATIONS = 3  # of such a plan, besides that of the untrained model
+TRIAL_ROUNDS = 5  # the first two include the setup, and the last an evaluation
+REMAINING = "remaining"  # the privacy.target_epsilon that submission replaces by a number
 TUNED_STEPS = 30  # steps of a whole run with privacy.tune = "auto", at a small site
 FEWEST_STEPS_OF_HEAD = 2  # per round, if only a linear layer trains; its steps cost little
 FEWEST_STEPS_OF_FEDPROX = 4  # per round; the proximal term is zero in the first
@@ -662,7 +664,8 @@ class ExamplePrivacy(_Privacy):
         unit: "example" protects each training example.
         clip_norm: L2 bound on each per-sample gradient; ``max_grad_norm`` in Opacus.
         noise_multiplier: Standard deviation of the Gaussian noise, divided by ``clip_norm``.
-        target_epsilon: ε of the whole run. Each site calibrates its noise to its own dataset size.
+        target_epsilon: ε of the whole run. Each site calibrates its noise to its own dataset size. With "remaining",
+            submission asks the sites, and fills in what the smallest of their budgets has left. A simulation uses 8.
         delta: δ of the (ε, δ) guarantee.
         clipping: "flat" clips the whole gradient, "per-layer" splits the bound equally among the tensors, and
             "adaptive" makes it track the median gradient norm (Andrew et al. 2021, algorithm 1).
@@ -1138,6 +1141,8 @@ class Plan(_AdaptiveSettings):
             A real run with fewer than 31 rounds, or without test data, must state ``target_epsilon``.
         purpose: What the study is for. It is shown to the sites.
         approval_reference: The study's approval, such as an ethics committee's file number. It is shown to the sites.
+        trial: Make this a trial run, as ``--trial`` does. The sites run five rounds on synthetic records, and charge
+            nothing. It needs DP-SGD and synchronous rounds. See docs/guides/trial-runs.md.
     """
 
     adaptive_keys = ("max_failed_rounds", "protection")
@@ -1169,7 +1174,9 @@ class Plan(_AdaptiveSettings):
     split: SplitLearning | None = None
     purpose: Purpose = ""
     approval_reference: ApprovalReference = ""
+    trial: bool = False
 
+    _asks_for_remainder: bool = PrivateAttr(default=False)
     _auto_choice: Protection | None = PrivateAttr(default=None)
     _retired: str = PrivateAttr(default="")
 
@@ -1196,6 +1203,21 @@ class Plan(_AdaptiveSettings):
     def last_round(self) -> int:
         """Number of the last planned round. A run that only evaluates does so in round 1."""
         return max(1, self.rounds)
+
+    @property
+    def rounds_to_run(self) -> int:
+        """Number of rounds after which the run ends. A trial run keeps the noise and the schedule of all ``rounds``."""
+        return min(self.rounds, TRIAL_ROUNDS) if self.trial else self.rounds
+
+    @property
+    def suits_trial(self) -> bool:
+        """True if the plan can have a trial run. Only DP-SGD refuses a task that holds statistics of its records."""
+        return self.trains and self.example_privacy is not None and self.coordinator == "synchronous" and not self.split
+
+    @property
+    def asks_for_remainder(self) -> bool:
+        """True if ``privacy.target_epsilon`` is "remaining". It has the default ε until submission asks the sites."""
+        return self._asks_for_remainder
 
     @property
     def leaves_metric_noise_open(self) -> bool:
@@ -1405,8 +1427,12 @@ class Plan(_AdaptiveSettings):
     @classmethod
     def _unset_derived_keys(cls, values: Any, handler: ModelWrapValidatorHandler[Self]) -> Self:
         """Keep track of what the author has set, so that the other keys follow a later change. Defined last."""
+        privacy = values.get("privacy") if isinstance(values, dict) else None
+        if isinstance(privacy, dict) and privacy.get("target_epsilon") == REMAINING and privacy.get("unit") != "site":
+            values = values | {"privacy": privacy | {"target_epsilon": DEFAULT_EPSILON}}
         plan = handler(values)
         if isinstance(values, dict):
+            plan._asks_for_remainder = values.get("privacy") is not privacy
             plan.model_fields_set.difference_update(
                 {"privacy", "rounds", "training", "algorithm", "evaluation"} - values.keys()
             )
@@ -1430,7 +1456,7 @@ class Plan(_AdaptiveSettings):
         for table in ("buffer", "gossip"):
             if table in values and self.leaves_open(table):
                 values[table] = None
-        for key in ("purpose", "approval_reference"):
+        for key in ("purpose", "approval_reference", "trial"):
             if not getattr(self, key):
                 values.pop(key, None)
         return values | {"protection": "auto"} if self.protection_is_auto and "protection" in values else values

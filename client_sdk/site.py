@@ -134,8 +134,8 @@ class Site:
         record_setup(home, self.config)
         shutil.rmtree(home.scratch, ignore_errors=True)
         shutil.rmtree(home.sums / "files", ignore_errors=True)  # the secret shares of retired modes
-        secagg_store = SecAggStore.open(home.sums)
         budgets = PrivacyBudgets(home, self.config.federation, open_ledger(home, self.config.ledger))
+        secagg_store = SecAggStore.open(home.sums, budgets.studies.is_trial)
         connection = ServerConnection(
             self.config.name,
             self.config.server,

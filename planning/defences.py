@@ -64,13 +64,13 @@ def refuse_without_dp_sgd(what: str) -> ConfigError:
 def require_stated_epsilon(
     privacy: object, rounds: int, *, default_rounds: int = AUTO_ROUNDS, has_test_data: bool = True
 ) -> None:
-    """Raise ConfigError if a real run looks like a trial, but would spend a site's whole budget by default."""
+    """Raise ConfigError if a real run looks like a pilot, but would spend a site's whole budget by default."""
     if not has_default_epsilon(privacy) or not rounds or (rounds >= default_rounds and has_test_data):
         return
     what = f"has rounds = {rounds}" if rounds < default_rounds else "would be evaluated on no test data"
     text = f"the run {what} and states no ε, so it would spend ε = {DEFAULT_EPSILON:g}, a site's whole default budget"
     hint = (
-        "try the plan in a simulation, which spends nothing, or state the run's ε, as in "
+        "try the plan in a simulation or with --trial, which spend nothing, or state the run's ε, as in "
         f"privacy = {{ target_epsilon = 2 }}; to spend the whole budget, state {DEFAULT_EPSILON:g}"
     )
     raise_conflicts([Conflict("defaults/unstated-epsilon", text, hint)])

@@ -71,8 +71,15 @@ def find_conflicts(plan: Plan) -> list[Conflict]:
         "central-dp": list_central_dp_conflicts,
         "split-learning": _check_split,
         "scaling": list_scaling_conflicts,
+        "trial": _check_trial,
     }
     return _run_checks(plan, combinations) or _run_checks(plan, {"limits": _check_limits})
+
+
+def _check_trial(plan: Plan) -> Iterable[Conflict]:
+    if plan.trial and not plan.suits_trial:
+        text = "a trial run needs a plan that trains with DP-SGD in synchronous rounds"
+        yield Conflict("trial", text, "simulate this plan, and ask the sites for their objections with --dry-run")
 
 
 def _run_checks(plan: Plan, checks: dict[str, Check]) -> list[Conflict]:

@@ -31,6 +31,7 @@ from .rounds.peers import describe_unmerged
 from .rounds.protection import get_protection
 from .rounds.shortening import KEEPS_MODEL
 from .rounds.stopping import check_privacy_budget, is_last_round
+from .rounds.trial_runs import record_estimate
 from .run_files import fetch_models, fetch_received
 from .storage.best_models import upgrade_best_models
 from .storage.records import ALIVE, Round, RoundState, Run, RunState, Verdict
@@ -219,6 +220,8 @@ class RunManager:
         fed = self._fed
         if not run.plan.trains:
             return conclude_evaluation_only(fed, run, last)
+        if run.plan.trial:
+            record_estimate(fed, run)
         remarks = [
             describe_missed(fed, run, last),
             describe_unmerged(fed, run, last),

@@ -55,6 +55,8 @@ def resolve_for_tasks(plan: Plan, tasks: Mapping[str, Task], initial: Model | No
             "a simulation needs 1 or more rounds, but rounds is 0",
             hint="to evaluate a model, use 'foedus run evaluate' in a federation, or call the task's evaluate method",
         )
+    if plan.trial:
+        raise ConfigError("a trial run needs real sites", hint="remove trial from the plan, and submit it with --trial")
     admitted = select_sites(plan, tasks)
     names = [task.name for task in admitted.values()]
     if plan.task not in names:

@@ -27,6 +27,7 @@ from ...privacy.secagg.parameters.shared_noise import ClippedSum
 from ...protos.messages import LayerReport
 from ..config import TaskEntry
 from ..config.cluster import ClusterSettings, ParallelLayout, adapt_for_dpsgd, validate_dpsgd_layout
+from ..config.data_rules import Imitation
 from ..dpsgd.batching.physical_batch import CPU_BATCH_SIZE
 from ..dpsgd.calibration import repeat_measurement, require_charged, resolve_privacy
 from ..dpsgd.checks.doubts import note_doubts
@@ -84,6 +85,7 @@ class ClusterTask:
         folder: Location of job folders, stack dumps and the cluster's secret.
         ranks: The task's ranks, which stay alive between jobs. ``ranks.close()`` ends them early.
         subset: See ``ClusterJob``.
+        imitate: In a trial run, returns how the ranks draw their synthetic records.
     """
 
     task: TorchTask
@@ -96,6 +98,7 @@ class ClusterTask:
     ranks: RankPool = field(default_factory=RankPool, compare=False, repr=False)
     _ranks_evaluate: dict[str, bool] = field(default_factory=dict, init=False, compare=False, repr=False)
     subset: tuple[int, ...] = field(default=(), repr=False)
+    imitate: Callable[[], Imitation] | None = field(default=None, repr=False)
 
     def __post_init__(self) -> None:
         if self.parallel != "auto" and self.task.train_function is not None and self.parallel.num_ranks > 1:
@@ -390,6 +393,7 @@ class ClusterTask:
             device=read_device_type(self.task),
             layout=parallel,
             subset=self.subset,
+            imitation=self.imitate() if self.imitate else None,
             settings=settings,
             max_slots=min(filter(None, limits), default=0),
             **fields,
@@ -473,6 +477,7 @@ class ClusterTask:
                 settings=settings,
                 max_micro_batch_size=limit,
                 device=read_device_type(self.task),
+                imitation=self.imitate() if self.imitate else None,
             ),
             training,
             report=report,

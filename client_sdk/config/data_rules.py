@@ -34,6 +34,21 @@ class DataRules:
 
 
 @dataclass(frozen=True, slots=True)
+class Imitation:
+    """How a trial run's synthetic records are drawn.
+
+    Attributes:
+        noise: The site's noise in the test of whether most records share a shape.
+        length: The size of the dimensions that vary between records, or 0 if none does.
+        fill: The kind of values. It and ``length`` are unset until they have been tried on the model.
+    """
+
+    noise: float
+    length: int = 0
+    fill: str = ""
+
+
+@dataclass(frozen=True, slots=True)
 class DataNotes:
     """Sentences for the approval page and ``foedus task check``. They depend on the data, and never leave the site.
 

@@ -468,7 +468,8 @@ class SiteWorker(BaseWorker):
         store, run = LabelStore(self._home), assignment.work.run
         task = refresh_task(self._tasks[assignment.task])
         rules = SurveyStore(self._home).read_rules(self._budgets.policy, assignment.task)
-        return replace(task, labels=store.read(run), base_state=store.read_base_state(run), rules=rules)
+        task = replace(task, labels=store.read(run), base_state=store.read_base_state(run), rules=rules)
+        return self._budgets.select_records(task, run)
 
     def _make_trainer(self, job: Job, turn: Turn) -> SiteTrainer:
         executor = self._make_executor(job, self._require_installed(job.assignment))

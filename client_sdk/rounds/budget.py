@@ -61,8 +61,8 @@ from ..trainer.call import NO_CONTROL, Control, Interrupted
 from ..trainer.review_calls import CheckPerson
 from ..trainer.task_calls import FingerprintSample, JobSettings, PlanDpSgd, RequirePerExample
 from .fingerprints import FingerprintSplit
-from .health import RESTORE, HealthCheck, report_fault
-from .isolation.site_tasks import SiteTask, call_task, get_name, retire_workers
+from .health import RESTORE, HealthCheck, draw_shape_noise, report_fault
+from .isolation.site_tasks import SiteTask, call_task, get_name, replace_records, retire_workers
 
 log = logging.getLogger(__name__)
 
@@ -104,6 +104,18 @@ class PrivacyBudgets:
         """The site's policy at this moment."""
         return self.studies.policy.read()
 
+    def select_records(self, task: SiteTask, run: str) -> SiteTask:
+        """Return the task that works for a run. In a trial run, which is not charged, it has only synthetic records.
+
+        Raises:
+            SiteVeto: the trial run has been charged, as when the record of studies was lost after a real run.
+        """
+        if not self.studies.is_trial(run):
+            return task
+        if self.ledger.chain.entries().list_run_uses([run]):
+            raise SiteVeto(f"run {run} has used the site's records, so it cannot be a trial run")
+        return replace_records(task, draw_shape_noise(self.home))
+
     def plan_use(
         self,
         task: SiteTask,
@@ -122,6 +134,8 @@ class PrivacyBudgets:
                 the task does not say what identifies a person; see ``needs_person``.
         """
         policy = self.policy
+        if task.is_trial != self.studies.is_trial(job.run):
+            raise SiteVeto(f"only a trial run has synthetic records, and it has no others; run {job.run} mixes the two")
         self.studies.admit_code(job.run, task.code_sha256)
         self.studies.admit_result(Work(job.run, job.round, phase))
         if phase.trains:
@@ -213,7 +227,7 @@ class PrivacyBudgets:
             ConfigError: the use is a private evaluation per person, which invalid IDs would fail after its charge.
             TaskFailed: the sets were compared before, but cannot be read now, or have changed too much for the budget.
         """
-        if self.policy.limits_of(use.dataset).split != "check":
+        if self.policy.limits_of(use.dataset).split != "check" or task.is_trial:
             self.check_records(use, task, control, training, pays=pays)
             return use
         split, records = self._fingerprint(use, task, control, training)
@@ -246,7 +260,7 @@ class PrivacyBudgets:
         self, use: Use, task: SiteTask, control: Control, training: LocalTraining, *, pays: bool = True
     ) -> None:
         """Like ``attach_split``, for a use that needs no split. Only a site with several datasets reads the records."""
-        if self.policy.has_any_budget and self._has_other_datasets(use.dataset):
+        if not task.is_trial and self.policy.has_any_budget and self._has_other_datasets(use.dataset):
             _, records = self._fingerprint(use, task, control, training)
             self._require_one_budget(use, get_name(task), records, pays=pays)
 
@@ -388,6 +402,8 @@ class PrivacyBudgets:
         ``planned`` is a training that is not charged yet. The result is infinite if there is no training at all.
         The charged training of ``other_runs`` is composed with it.
         """
+        if self.studies.is_trial(run):
+            return 0.0
         policy = self.policy
         dataset, this_run = policy.dataset_of(task), ("training", self.federation)
         entries = self.ledger.chain.entries()
@@ -449,6 +465,8 @@ class PrivacyBudgets:
 
     def charge(self, use: Use, *, repeatable: bool = False) -> None:
         """Charge a use. Call this just before reading the data or masking the update."""
+        if use.purpose != "answer" and self.studies.is_trial(use.run):  # only a query could reach real records
+            return
         limits = self.policy.limits_of(use.dataset)
         with self._find_share(use, limits) as share:
             self.ledger.charge(use, limits, share, repeatable=repeatable)
@@ -483,7 +501,8 @@ class PrivacyBudgets:
         Raises:
             SiteVeto: it was not charged.
         """
-        self.ledger.release(self.federation, work.run, work.round, sha256)
+        if not self.studies.is_trial(work.run):
+            self.ledger.release(self.federation, work.run, work.round, sha256)
 
     def disclose_upload(self, header: UploadHeader, kind: DisclosureKind, update_sha256: str = "") -> None:
         """Record an upload in its study before it is sent. See ``StudyGate.disclose``."""

@@ -112,6 +112,8 @@ async def fetch_model(
         stored = await asyncio.to_thread(decrypt, stored)
     stored = replace(stored, broadcast=await fetch_broadcast(job, home, connect, moved, layout))
     source = stored.path if stored.content is None else base64.b64decode(stored.content)
+    if task.is_trial:  # the site keeps no model of synthetic records
+        return stored
     if assignment.split is None:
         await asyncio.to_thread(ReceivedStore(home).keep, assignment, source)
     if assignment.algorithm is not None and find_personal(assignment.algorithm):

@@ -259,7 +259,8 @@ class JobExecutor:
     async def _check_columns(self, use: Use, model: StoredModel) -> None:
         """Compare the columns with the model's scale, and wait for the administrator if they differ."""
         assignment, policy, control = self.job.assignment, self.accounts.policy, self._control_pass()
-        if not (await run_task_code(read_layout, self.task, control, assignment.training)).num_columns:
+        layout = await run_task_code(read_layout, self.task, control, assignment.training)
+        if not layout.num_columns or self.task.is_trial:
             return
         has_noise = any(not isinstance(event, NoiselessRelease) for event in use.events)
         is_private = has_noise or assignment.privacy is not None or self._evaluation.privacy is not None

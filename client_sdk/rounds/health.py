@@ -42,6 +42,11 @@ def draw_noise(seed: int) -> float:
     return generator.expovariate(1) - generator.expovariate(1)
 
 
+def draw_shape_noise(home: SiteHome) -> float:
+    """Return the noise in the test of whether most records share a shape. It is the same however often it is asked."""
+    return draw_noise(int.from_bytes(hmac.digest(derive_secret(home.key), b"foedus/shape-check", "sha256")))
+
+
 def is_mostly_unreadable(sample: DataSample, noise: float) -> bool:
     """Return whether more than about half of a full sample cannot be read."""
     return sample.unreadable * min(sample.size, SAMPLE_SIZE) + noise > MAX_UNREADABLE

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
 from ...core import extensions
@@ -30,6 +30,8 @@ class InstalledTask:
     labels: tuple[str, ...] = ()
     base_state: str = ""  # the fingerprints of the run's frozen base
     rules: DataRules = NO_RULES
+    is_trial: bool = False  # ``task`` has only synthetic records
+    trial_tasks: dict[float, Task] = field(default_factory=dict, repr=False, compare=False)  # by their noise
 
 
 def make_tabular_entry(home: Path) -> TaskEntry:

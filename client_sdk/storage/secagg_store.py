@@ -16,7 +16,7 @@ from __future__ import annotations
 import json
 import sqlite3
 import threading
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -139,13 +139,14 @@ class SecAggStore:
 
     _path: Path
     _db: sqlite3.Connection
+    _is_trial: Callable[[str], bool]
     _lock: threading.Lock = field(default_factory=threading.Lock)
     # The last state written, with its text. Parsing takes time in proportion to the sites, for every message.
     _written: tuple[str, SiteState] | None = field(default=None, repr=False)
 
     @staticmethod
-    def open(folder: Path) -> SecAggStore:
-        """Open or create the store.
+    def open(folder: Path, is_trial: Callable[[str], bool] = lambda _run: False) -> SecAggStore:
+        """Open or create the store. The update of a run that ``is_trial`` does not use up its model.
 
         Raises:
             SchemaTooNew: a newer foedus wrote it.
@@ -171,7 +172,7 @@ class SecAggStore:
                 db.executescript(f"BEGIN IMMEDIATE; {script} PRAGMA user_version = {number}; COMMIT;")
             db.executescript(f"BEGIN IMMEDIATE; {_UNVERSIONED_TABLES} COMMIT;")
             db.execute(_ADOPT_COHORTS, (ANY_DATA,))
-        return SecAggStore(path, db)
+        return SecAggStore(path, db, is_trial)
 
     def close(self) -> None:
         """Close the database."""
@@ -326,7 +327,7 @@ class SecAggStore:
         with self._locked(), transaction(self._db):
             rows = [(work.run, work.round, stage, candidate) for candidate in recipients]
             self._db.executemany("INSERT OR IGNORE INTO recipients VALUES (?, ?, ?, ?)", rows)
-            if model_sha256 is not None:
+            if model_sha256 is not None and not self._is_trial(work.run):
                 row = (model_sha256, work.run, work.round)
                 self._db.execute("INSERT OR IGNORE INTO contributions VALUES (?, ?, ?)", row)
 
@@ -369,6 +370,8 @@ class SecAggStore:
     def _record_training(self, state: SiteState) -> None:
         """Permanently record that an update from a model was sent and, once known, the sites in its sum."""
         session = state.descriptor
+        if self._is_trial(session.run):
+            return
         self._db.execute(
             "INSERT INTO trainings VALUES (?, ?, ?, ?, ?, ?) ON CONFLICT DO UPDATE SET summed = excluded.summed "
             "WHERE excluded.summed IS NOT NULL",

@@ -114,6 +114,11 @@ class StudyGate:
                 others = tuple(site for site in status.pending if site != self._name)
                 save_server_status(self._home, replace(status, pending=others))
 
+    def is_trial(self, run: str) -> bool:
+        """Return whether a run is a trial run. The answer cannot change once the run has been proposed."""
+        with self._record.read() as histories:
+            return run in histories.by_run and histories.by_run[run].is_trial
+
     def admit(self, assignment: Assignment) -> None:
         """Check an assignment before anything is read or sent for it."""
         policy, run = self.policy.read(), assignment.work.run
@@ -289,6 +294,8 @@ class StudyGate:
             history = histories.by_run.get(run) or History(run)
             approval, approved = history.approval, history.find_approved(run)
             proposals = [one for one in history.proposals if one.run == run]
+        if approved is not None and history.waives_approval and (plan := read_terms(approved).plan) is not None:
+            return {*policy.list_exposures(plan)}, {*policy.list_exposures(plan)}  # of synthetic records
         if approval is None or approved is None:
             return set(), set()
         # The site may still hold a job or a model of an earlier version, which must have had noise too.
@@ -524,7 +531,7 @@ class StudyGate:
             return
         if history.get_consent(needs_approval=policy.approve_studies) == "waiting":
             raise _await_approval(history, f"study {history.id} now asks for {excess}, and")
-        if policy.binds_studies:
+        if policy.binds_studies or history.is_trial:
             text = f"the server asks for {excess}, which is not part of study {history.id}"
             raise _veto(Objection("study/plan", text, _get_binding_key(policy), "submit it as a new study"))
         if not history.deviation:
@@ -595,7 +602,7 @@ def _list_kinds(phase: Phase) -> tuple[DisclosureKind, ...]:
 def _count_extensions(history: History, policy: Policy) -> int:
     """Return an upper bound on the number of times that a run was extended."""
     if policy.approve_studies:
-        return len(history.decisions) - 1
+        return max(0, len(history.decisions) - 1)
     return history.proposals[-1].version - 1
 
 

@@ -3,8 +3,12 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
+from functools import lru_cache
 from typing import Literal, NamedTuple, TypeAlias
 
+from ...errors import ConfigError
+from ...plan import Plan
+from ...stored_plans import read_stored_plan
 from .entries import Decision, Deviation, Disclosure, Ending, Entry, Message, Proposal
 
 Consent: TypeAlias = Literal["waiting", "approved", "declined", "withdrawn"]
@@ -50,6 +54,18 @@ class History:
     def subject(self) -> Proposal | None:
         """The proposal that a decision refers to: the last one that asked for more."""
         return next((one for one in self.proposals if one.version == self.proposals[-1].version), None)
+
+    @property
+    def is_trial(self) -> bool:
+        """Whether the study is a trial run. Its first proposal decides, and no later one can change that."""
+        plan = _read_plan(self.proposals[0].request_json) if self.proposals else None
+        return plan is not None and plan.trial
+
+    @property
+    def waives_approval(self) -> bool:
+        """Whether it is a trial run without parameters. With those, a server could select records and count them."""
+        plans = (_read_plan(one.request_json) for one in self.proposals)
+        return self.is_trial and all(plan is not None and not plan.training.parameters for plan in plans)
 
     @property
     def approval(self) -> Decision | None:
@@ -104,7 +120,7 @@ class History:
         if self.refusal is not None:
             return self.refusal.verdict
         is_covered = self.approval and self.subject and self.approval.version == self.subject.version
-        return "approved" if is_covered or not needs_approval else "waiting"
+        return "approved" if is_covered or not needs_approval or self.waives_approval else "waiting"
 
     def find_latest(self, run: str) -> Proposal | None:
         """Return the latest proposal of a run or query."""
@@ -112,6 +128,8 @@ class History:
 
     def find_approved(self, run: str) -> Proposal | None:
         """Return the latest proposal of a run or query that the approval in force covers."""
+        if self.waives_approval:
+            return self.find_latest(run)
         version = self.approval.version if self.approval else 0
         for one in reversed(self.proposals):
             if one.run == run and one.version <= version:
@@ -185,6 +203,14 @@ class Histories:
                 history.outcomes[entry.run] = entry.outcome
             case Deviation():
                 history.deviation = entry.excess
+
+
+@lru_cache(maxsize=256)
+def _read_plan(request_json: str) -> Plan | None:
+    try:
+        return read_stored_plan(request_json)
+    except ConfigError:  # a query, or a plan that the checks of the study report
+        return None
 
 
 def count_days(unix_seconds: float) -> int:

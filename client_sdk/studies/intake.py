@@ -35,6 +35,7 @@ def place_proposal(
     """
     history = histories.by_run.get(message.run)
     proposal = _attribute(_parse(message, policy, find_code, now), message, home, history)
+    _require_same_records(history, proposal)
     if history is not None:
         _require_visible(history, proposal)
         if policy.binds_studies and history.has_ended(message.run):
@@ -141,6 +142,16 @@ def _belongs_to(history: History, proposal: Proposal, policy: Policy) -> bool:
     last = history.proposals[-1]
     is_same_submitter = (last.submitter, last.is_verified) == (proposal.submitter, proposal.is_verified)
     return is_same_submitter and is_part_of(terms, terms.tabular, first.num_sites)
+
+
+def _require_same_records(history: History | None, proposal: Proposal) -> None:
+    """Keep a study either real or a trial run, which has no query and needs DP-SGD."""
+    plan = read_terms(proposal).plan
+    is_trial = plan is not None and plan.trial
+    if history is not None and history.is_trial != is_trial:
+        raise ConfigError(f"the server has changed whether study {history.id} is a trial run")
+    if plan is not None and is_trial and (proposal.tabular_json or plan.task == TABULAR_TASK or not plan.suits_trial):
+        raise ConfigError("a trial run needs a TorchTask, and a plan that trains with DP-SGD in synchronous rounds")
 
 
 def _require_visible(history: History, proposal: Proposal) -> None:

@@ -538,7 +538,7 @@ def _describe(study: Study, history: History, subject: Proposal, files: SiteFile
         columns_differ=column_check.is_waiting,
         is_refused=refusal is not None or any(one.scope == "study" for one in objections),
         is_idle=bool(study.connection) or status.is_paused or awaits_others,
-        needed_epsilon=noisy,
+        needed_epsilon=0.0 if history.is_trial else noisy,
         spent_epsilon=spent,
     )
     found = find_state(history, conditions)

@@ -99,6 +99,8 @@ def _describe_goal(study: Study) -> str:
         return f"compute: {_join_names([one.describe() for one in terms.query.analyses], '; ')}"
     if study.kind == "query":
         return "compute statistics of the columns"
+    if terms.plan is not None and terms.plan.trial:
+        return "make a trial run on synthetic records"
     return "test a model" if terms.plan is not None and not terms.plan.trains else "train a model"
 
 
@@ -225,6 +227,8 @@ def _describe_cost(study: Study) -> list[str]:
     left = study.remainder.partition(" To leave room")[0]  # that advice has another ε, and stays in the details
     if left and study.max_epsilon is None:
         left = "This site has set no privacy budget for these records."
+    if terms.plan is not None and terms.plan.trial:
+        return ["Nothing, because a trial run uses synthetic records."]
     if epsilon is None:
         return ["The privacy loss ε cannot be known before the data are read.", left]
     if epsilon == math.inf:

@@ -229,7 +229,7 @@ def _list_changed_keys(before: Settings, after: Settings) -> list[str]:
 
 
 def _find_extra_rounds(plan: Plan, assignment: Assignment, first_rounds: int) -> str:
-    last = plan.last_round
+    last = max(1, plan.rounds_to_run)
     if plan.mode.hides_updates:
         last += SPARE_ROUNDS
     if assignment.work.round > last or assignment.rounds > max(plan.rounds, first_rounds):

@@ -384,6 +384,10 @@ class TorchTask:
         TaskDpSgd(self).require_rehearsal(job)
         return result
 
+    def list_doubts(self, job: TrainingJob) -> tuple[str, ...]:
+        """Return the warnings of the run's rehearsal."""
+        return self.rehearsals.get_warnings(job) or ()
+
     def note_structure(self, job: TrainingJob, structure: str) -> None:
         """Keep the structure that a rehearsal has observed, if any, for the job's parameters."""
         if structure:

@@ -27,7 +27,7 @@ from ..training.rng import isolated_randomness
 from ..training.trainer import module_mode
 from .recipe import apply_settings
 from .torch_dp_sgd import TaskDpSgd
-from .typical import is_common, list_typical, round_size
+from .typical import count_rounded, is_common, list_typical
 
 if TYPE_CHECKING:
     from .torch_task import TorchTask
@@ -53,11 +53,7 @@ def estimate_training_seconds(task: TorchTask, job: TrainingJob, noise: float | 
     if noise is not None and not is_common(num_alike, noise):
         return 0.0
     typical = replace(data, examples=Subset(data.examples, indices[:1])) if num_alike else data  # type: ignore[arg-type]
-    people = task.find_units(data.examples, data.check)
-    num_units = num_examples = round_size(len(data.examples if people is None else people))
-    if people is not None:  # one person's many examples must not show
-        counts = np.array([len(examples) for examples in people.examples])
-        num_examples = round_size(int(np.minimum(counts, np.quantile(counts, 0.9, method="lower")).sum()))
+    num_units, num_examples = count_rounded(data.examples, task.find_units(data.examples, data.check))
     method = select_private_training(job)
     num_steps = 0
     num_epochs = 0.0

@@ -4,21 +4,24 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Hashable
+from collections.abc import Hashable, Iterator
 from contextlib import suppress
 from dataclasses import replace
 from itertools import islice
 from statistics import median
+from typing import Any
 
+import numpy as np
 from torch.utils.data import Subset
 
 from ...core.rounding import round_up
+from ..data.people.identifiers import People
 from ..dpsgd.checks.passes import NUM_READ
 from ..dpsgd.checks.probe import spread_indices
 from ..dpsgd.checks.synthetic import describe_schema
 from ..training.batch_types import batch_leaves
 from ..training.examples import read_example
-from ..training.loading import CPU, Batches, collate_copies
+from ..training.loading import CPU, Batches, Examples, collate_copies
 from ..training.rng import isolated_randomness, seed_everything
 
 NUM_SAMPLED, MIN_ALIKE = 32, 22
@@ -30,6 +33,24 @@ def round_size(size: int) -> int:
     return math.ceil(round_up(size))
 
 
+def count_rounded(examples: Examples, people: People | None) -> tuple[int, int]:
+    """Return the rounded numbers of privacy units and of examples. One person's many examples do not show."""
+    if people is None:
+        return round_size(len(examples)), round_size(len(examples))
+    counts = np.array([len(own) for own in people.examples])
+    return round_size(len(people)), round_size(int(np.minimum(counts, np.quantile(counts, 0.9, method="lower")).sum()))
+
+
+def read_sample(data: Batches) -> Iterator[tuple[int, Any]]:
+    """Yield the index and the batch of one of each readable example of a sample."""
+    with isolated_randomness(0, CPU):
+        for index in islice(spread_indices(len(data.examples), NUM_SAMPLED), NUM_SAMPLED):
+            data.check()
+            seed_everything(0, CPU)  # as in the trials
+            with suppress(Exception):  # DP-SGD counts such an example as zero
+                yield index, collate_copies(data.collate, [read_example(data.examples, index)])
+
+
 def list_typical(data: Batches) -> tuple[list[int], int]:
     """Return the indices of a sample's examples that trials may imitate, and how many have the first one's shapes.
 
@@ -38,14 +59,10 @@ def list_typical(data: Batches) -> tuple[list[int], int]:
     """
     schemas: dict[int, Hashable] = {}
     sizes: dict[int, int] = {}
-    with isolated_randomness(0, CPU):
-        for index in islice(spread_indices(len(data.examples), NUM_SAMPLED), NUM_SAMPLED):
-            data.check()
-            seed_everything(0, CPU)  # as in the trials
-            with suppress(Exception):  # DP-SGD counts such an example as zero
-                single = collate_copies(data.collate, [read_example(data.examples, index)])
-                sizes[index] = sum(math.prod(getattr(leaf, "shape", ())) for leaf in batch_leaves(single))
-                schemas[index] = describe_schema(single)
+    for index, single in read_sample(data):
+        with suppress(Exception):  # a task's own objects may raise anything
+            sizes[index] = sum(math.prod(getattr(leaf, "shape", ())) for leaf in batch_leaves(single))
+            schemas[index] = describe_schema(single)
     if not schemas:
         return [], 0
     counts, middle = Counter(schemas.values()), median(sizes.values())

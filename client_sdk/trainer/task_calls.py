@@ -306,7 +306,7 @@ class ListDoubts(Call[tuple[str, ...]]):
         job = self.job.to_job(control)
         if torch_task.rehearsals.get_warnings(job) is None:
             dp_sgd_parameters(task, job)
-        return torch_task.rehearsals.get_warnings(job) or ()
+        return torch_task.list_doubts(job)
 
 
 @dataclass(frozen=True, slots=True)

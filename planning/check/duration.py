@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+from collections import Counter, defaultdict
+from collections.abc import Sequence
+from statistics import median
 from typing import Final
 
 from ...core.output import format_bytes
+from ...plan import Plan
 from ...privacy.committee.network import TYPICAL_LINK, SiteLink
 from ..outline import RoundOutline
 from .traffic import estimate_committee_traffic, estimate_round_traffic
@@ -12,6 +16,7 @@ from .traffic import estimate_committee_traffic, estimate_round_traffic
 # The sequential round trips between a site and the server. Each stage of a committee adds those of its job.
 _ROUND_TRIPS: Final = {"none": 3, "masks": 10, "committee": 1}
 _STAGE_ROUND_TRIPS: Final = 6
+_SETUP_ROUNDS: Final = 2  # round 1 may only measure, and the first that trains also traces the model
 _REQUEST_SECONDS: Final = 0.01  # for checking and storing the request of one round trip
 _VALUE_SECONDS: Final = {"none": 2e-7, "masks": 5e-7, "committee": 5e-7}  # for encoding, hashing and storing a value
 
@@ -50,14 +55,27 @@ def describe_run_cost(outline: RoundOutline, training_seconds: float) -> str:
     if not training_seconds:
         return text
     seconds = training_seconds + rounds * (estimate_round_seconds(outline, TYPICAL_LINK) or 0.0)
+    duration = format_duration(seconds, 0) if seconds >= 90 else "a minute"
     return (
-        f"The run takes roughly {_format_roughly(seconds)} on links of {TYPICAL_LINK.bytes_per_second * 8e-6:.0f} "
+        f"The run takes roughly {duration} on links of {TYPICAL_LINK.bytes_per_second * 8e-6:.0f} "
         f"Mbit/s, plus the time to load the data and to evaluate. {text}"
     )
 
 
-def _format_roughly(seconds: float) -> str:
+def extrapolate_seconds(plan: Plan, measured: Sequence[float]) -> float:
+    """Return the duration of a plan's run from those of a trial run's rounds, of which the last has an evaluation."""
+    if len(measured) >= plan.rounds:
+        return sum(measured)
+    setup, by_kind = measured[:_SETUP_ROUNDS], defaultdict(list)
+    for number, seconds in enumerate(measured[_SETUP_ROUNDS:], _SETUP_ROUNDS + 1):
+        by_kind[plan.evaluation.due(number, len(measured))].append(seconds)
+    later = (plan.evaluation.due(number, plan.rounds) for number in range(_SETUP_ROUNDS + 1, plan.rounds + 1))
+    return sum(setup) + sum(count * median(by_kind[kind] or measured) for kind, count in Counter(later).items())
+
+
+def format_duration(seconds: float, decimals: int = 1) -> str:
+    """Format a time in the largest unit of which it has at least one and a half."""
     for unit, length in (("days", 86400), ("hours", 3600), ("minutes", 60)):
         if seconds >= 1.5 * length:
-            return f"{seconds / length:.0f} {unit}"
-    return "a minute"
+            return f"{seconds / length:.{decimals}f} {unit}"
+    return f"{seconds:.{decimals}f} seconds"

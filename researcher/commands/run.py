@@ -38,6 +38,7 @@ def run() -> None:
 
     \b
     foedus run submit plan.toml --task task.py:make_task --dry-run
+    foedus run submit plan.toml --task task.py:make_task --trial
     foedus run submit plan.toml --task task.py:make_task --watch
     foedus run ls
     foedus run show study
@@ -64,6 +65,7 @@ def run() -> None:
     help="Longest wait for sites to connect before a checkpoint is converted.",
 )
 @_dry_run_option
+@click.option("--trial", is_flag=True, help="Run and watch a few rounds on synthetic records. Nothing is spent.")
 @_watch_option
 @tracker_options
 @operator_option
@@ -80,6 +82,7 @@ def submit(
     as_json: bool,
     task: str | None = None,
     parameters: tuple[str, ...] = (),
+    trial: bool = False,
 ) -> None:
     """Validate PLAN, upload its initial model and start the run.
 
@@ -89,7 +92,12 @@ def submit(
     save_pretrained folder or a peft adapter folder. The connected sites say how a checkpoint maps to their task.
 
     --dry-run exits with 5 if the sites refuse the run, and with 1 if it lacks sites or a roster.
+
+    --trial estimates the run's duration and traffic, and names the slowest site. It fails if the run would.
     """
+    if trial and (dry_run or trackers):
+        raise click.UsageError("--trial starts a run without real metrics: omit --dry-run and the export options")
+    watching |= trial
     _require_run_to_watch(dry_run, watching)
     if trackers and not watching:
         raise click.UsageError("--csv, --tensorboard and --mlflow need --watch; or use 'foedus run export' later")
@@ -100,7 +108,13 @@ def submit(
         )
         return
     created = open_client(operator).submit(
-        plan, source, skip=skip, wait_seconds=wait, warn=print_warning, note=lambda line: echo(escape(line), err=True)
+        plan,
+        source,
+        skip=skip,
+        wait_seconds=wait,
+        warn=print_warning,
+        note=lambda line: echo(escape(line), err=True),
+        trial=trial,
     )
     del source  # a task may hold a large model, and watching can take days
     if not watching:
@@ -445,6 +459,8 @@ def _emit_created(created: RunSummary, as_json: bool) -> None:
 def _print_start(created: RunSummary, as_json: bool) -> None:
     """Introduce a run that is about to be watched. Watching prints its warnings."""
     echo(f"run {created.id} ({created.name})", err=True)
+    if created.plan.get("trial"):
+        echo("This trial run has synthetic records, and spends nothing. The real run would be as follows.", err=True)
     if not as_json:
         echo(format_summary(created), err=True)
 

@@ -11,6 +11,7 @@ import tempfile
 import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Generator, Iterable, Mapping
 from contextlib import aclosing, closing, suppress
+from functools import partial
 from pathlib import Path
 from typing import Any, Literal, Protocol, TypeVar, cast, overload, runtime_checkable
 
@@ -131,6 +132,7 @@ class Client:
         wait_seconds: float = CONNECT_SECONDS,
         warn: Callable[[str], None] = log.warning,
         note: Callable[[str], None] = log.info,
+        trial: bool = False,
     ) -> Run:
         """Upload a plan and its initial model, and return the new run without waiting for it.
 
@@ -146,7 +148,9 @@ class Client:
             wait_seconds: Longest wait for sites to connect, if ``model`` is a checkpoint or the plan is tabular.
             warn: Receives a line about each group of a checkpoint's tensors that is new or unused, and about
                 unusable columns.
-            note: Receives a line about each query of a tabular plan, and its total ε.
+            note: Receives a line about each query of a tabular plan, and its total ε. Also the ε that "remaining"
+                stands for.
+            trial: Start a trial run on synthetic records, which costs no ε. Its ``verdict`` estimates the real run.
 
         Raises:
             ConfigError: The plan or the model is invalid, there is no model, the plan has DP-SGD and the task
@@ -157,6 +161,8 @@ class Client:
         with tempfile.TemporaryDirectory(prefix="foedus-") as scratch:
             if (tabular := load_tabular_plan(plan)) is not None:
                 _require_no_model(model, skip)
+                if trial:
+                    raise ConfigError("a tabular plan cannot have a trial run", hint="use --dry-run, or simulate it")
                 return read_run(
                     self.call(
                         lambda stub: extensions.no_code.submit_tabular(
@@ -171,9 +177,9 @@ class Client:
                 )
             checked, path = _load_submission(cast(PlanSource, plan), model, Path(scratch))
             self._require_stated_epsilon(checked, model)
-            created = self.call(
-                lambda stub: operator.submit(stub, checked, path, skip=skip, wait_seconds=wait_seconds, warn=warn)
-            )
+            checked = checked.model_copy(update={"trial": True}) if trial else checked
+            send = partial(operator.submit, skip=skip, wait_seconds=wait_seconds, warn=warn, note=note)
+            created = self.call(lambda stub: send(stub, checked, path))
         return read_run(created)
 
     def review(
@@ -196,7 +202,7 @@ class Client:
             ConfigError: The server itself would refuse the plan or the model. The message lists every conflict.
             UpgradeRequired: The server runs another minor version of foedus.
         """
-        from .review import review_plan  # imports the server's plan checks
+        from .review import fit_to_budgets, review_plan  # imports the server's plan checks
 
         with tempfile.TemporaryDirectory(prefix="foedus-") as scratch:
             if (tabular := load_tabular_plan(plan)) is not None:
@@ -212,7 +218,7 @@ class Client:
                 path = await prepare_initial_model(
                     stub, checked, source, Path(scratch), skip=patterns, wait_seconds=wait_seconds, warn=warn
                 )
-                return await review_plan(stub, checked, path)
+                return await review_plan(stub, await fit_to_budgets(stub, checked, path, log.info), path)
 
             return self.call(ask)
 
@@ -646,7 +652,7 @@ class Client:
         return read_query(self.call(lambda stub: stub.ShowQuery(request)))
 
     def _require_stated_epsilon(self, plan: Plan, model: object) -> None:
-        """Refuse a trial with the default ε. Without a task, a dry run asks the sites whether they would evaluate."""
+        """Refuse a pilot with the default ε. Without a task, a dry run asks the sites whether they would evaluate."""
         require_stated_epsilon(plan.privacy, plan.rounds, has_test_data=plan.evaluation.every > 0)
         if not has_default_epsilon(plan.privacy):
             return

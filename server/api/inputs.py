@@ -10,7 +10,7 @@ from typing import Any, TypeAlias
 from ...core import extensions
 from ...core.configuration import load, read_toml, validate
 from ...errors import ConfigError
-from ...plan import Plan
+from ...plan import REMAINING, Plan
 
 PlanSource = Plan | Mapping[str, Any] | str | os.PathLike[str]
 QuerySource: TypeAlias = "extensions.analytics.Query | Mapping[str, Any] | str | os.PathLike[str]"
@@ -75,4 +75,8 @@ def _list_set_keys(plan: Plan) -> dict[str, Any]:
     values = {key: getattr(plan, key) for key in plan.model_fields_set}
     if plan.protection_is_auto and not plan.leaves_protection_open:
         values["protection"] = "auto"
+    if plan.asks_for_remainder:
+        stated = values["privacy"].model_fields_set
+        values["privacy"] = {key: value for key, value in values["privacy"] if key in stated}
+        values["privacy"]["target_epsilon"] = REMAINING
     return values

@@ -127,6 +127,7 @@ async def submit(
     wait_seconds: float = CONNECT_SECONDS,
     warn: Callable[[str], None] = log.warning,
     tabular_json: str = "",
+    note: Callable[[str], None] = log.info,
 ) -> RunDetails:
     """Upload a plan and its initial model, and return the new run.
 
@@ -139,6 +140,7 @@ async def submit(
         wait_seconds: Longest wait for the sites to connect, if ``model`` is a checkpoint.
         warn: Receives a line about each group of tensors that is new or unused. By default it is logged.
         tabular_json: The tabular plan from which ``plan`` was derived, if any.
+        note: Receives the ε that ``target_epsilon = "remaining"`` stands for.
 
     Raises:
         ConfigError: The model is invalid, or too few sites describe the task.
@@ -152,6 +154,10 @@ async def submit(
         )
         # Only now, so that a mistake in a file is found without a server.
         await require_same_version(stub, model_bytes=path.stat().st_size)
+        if plan.asks_for_remainder:
+            from .review import fit_to_budgets  # imports the server's plan checks
+
+            plan = await fit_to_budgets(stub, plan, path, note)
         return await upload_submission(stub, plan, path, tabular_json=tabular_json)
 
 

@@ -13,6 +13,7 @@ from typing import Any
 
 from ...core.output import rank_metrics
 from ...core.parameters import STATISTICS
+from ...core.review_rules import TRIAL_ESTIMATE
 from ...core.site_names import format_sites
 from ...metrics.labels import name_interval
 from ...plan import AUTO_SCHEDULE, Evaluation
@@ -46,6 +47,7 @@ _STYLES = {
     "improved": ("improved", "good"),
     "evaluated": ("evaluated", "good"),
     "best_only": ("use the best model", "warn"),
+    "trial": ("trial run", "good"),
     "inconclusive": ("cannot tell", "warn"),
     "no_metrics": ("no metrics", "warn"),
     "not_improved": ("no usable result", "bad"),
@@ -60,7 +62,7 @@ class RunVerdict:
 
     Attributes:
         status: "improved", "best_only" (but not the last model), "evaluated" (the run does not train), "inconclusive",
-            "no_metrics", "not_improved", "diverged" or "noise_only".
+            "no_metrics", "not_improved", "diverged", "noise_only" or, for a trial run, "trial".
         result: The result in words.
         round: The round of the model that was judged, or 0.
         metrics: That model's main metrics.
@@ -151,6 +153,10 @@ def decide_verdict(run: Json) -> RunVerdict | None:
     if run["state"] not in ("finished", "failed", "stopped"):
         return None
     sites, participation = _describe_sites(run)
+    if run["plan"].get("trial"):
+        result = next((one["text"] for one in run["notices"] if one["code"] == TRIAL_ESTIMATE), "It has no estimate.")
+        privacy = "The records were synthetic, so no privacy budget was spent."
+        return RunVerdict(status="trial", result=result, sites=sites, participation=participation, privacy=privacy)
     epsilon, privacy = _describe_epsilon(run)
     missing = read_missing_defences(run["plan"])
     if "differential privacy" in missing and "ε =" not in privacy:  # the ledgers would only repeat that

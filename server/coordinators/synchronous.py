@@ -52,7 +52,7 @@ async def store_model(
     step: StepFiles,
 ) -> Round:
     """Commit the files of the next model with the contributors' scores, and release the contributors."""
-    rounds = round.number if step.noised and step.noised.last else run.plan.rounds
+    rounds = round.number if step.noised and step.noised.last else run.plan.rounds_to_run
     with fed.blobs.pin() as pins:
         step = await compress_step(fed, run, round, step, pins, last=round.number >= rounds)
         await pins.add((step.model, step.state, step.aggregator_state))

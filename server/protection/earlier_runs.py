@@ -8,6 +8,7 @@ from ...plan import Plan
 from ...privacy.lineage import UNPROTECTED, Lineage, read_lineage
 from ..api.privacy import describe_runs, read_guarantees, read_site_level
 from ..federation import Federation
+from ..rounds.trial_runs import require_real
 from ..storage.noise import load_accounts
 from ..storage.privacy_reports import find_producer, list_latest_work, list_unevaluated, load_lineage, load_reports
 from ..storage.records import Notice
@@ -18,6 +19,7 @@ def trace_lineage(fed: Federation, sha256: str) -> Lineage:
     store = fed.runs.store
     if (run := find_producer(store, sha256)) is None:
         return Lineage()
+    require_real(fed.runs.find(run))
     plan, work, reports = fed.runs.find(run).plan, list_latest_work(store, run), load_reports(store, run)
     unreported = None if plan.example_privacy else UNPROTECTED
     guarantees = read_guarantees(reports, work, list_unevaluated(store, run, plan, reports))

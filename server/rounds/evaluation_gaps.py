@@ -39,7 +39,7 @@ def require_first_metrics(fed: Federation, run: Run, last: Round) -> None:
     """
     plan = run.plan
     first = 1 if plan.evaluation.first else plan.evaluation.every
-    if last.number != first or last.evaluation_metrics or plan.coordinator != "synchronous":
+    if last.number != first or last.evaluation_metrics or plan.coordinator != "synchronous" or plan.trial:
         return
     reviews = list_reviews(fed, run.id).values()
     if not any(review.has_budget and review.metrics == "private" for review in reviews):

@@ -54,7 +54,7 @@ def pause_if_futile(fed: Federation, run: Run, last: Round) -> bool:
     """Pause a run before its next round if there is a cause, and return whether it was paused."""
     if run.plan.example_privacy is None and run.plan.algorithm is None and not run.plan.training.measured_columns:
         return False
-    if (cause := find_cause(run.plan, fed.runs.list_notices(run.id))) is None:
+    if run.plan.trial or (cause := find_cause(run.plan, fed.runs.list_notices(run.id))) is None:
         return False
     reason = (
         f"{cause.text} The run is paused after round {last.number} and keeps the rest of the sites' privacy budgets. "

@@ -23,7 +23,7 @@ def is_last_round(run: Run, round: Round) -> bool:
 def has_ended(plan: Plan, number: int, selection: Selection, *, is_extended: bool = False) -> bool:
     """Return whether a run has had all its rounds, has reached its target or has converged."""
     has_converged = plan.has_auto_schedule and not is_extended and selection.convergence.has_ended(plan, number)
-    return number >= plan.rounds or has_converged or has_reached_target(plan, selection)
+    return number >= plan.rounds_to_run or has_converged or (not plan.trial and has_reached_target(plan, selection))
 
 
 def read_convergence(run: Run) -> Convergence:

@@ -26,6 +26,7 @@ from ..protection.repeated_starts import warn_of_repeated_start
 from ..retired_runs import require_not_retired
 from ..rounds.buffer import list_buffered, list_training
 from ..rounds.stopping import list_attained
+from ..rounds.trial_runs import require_real
 from ..run_files import fetch_models
 from ..storage.blobs import BlobPins
 from ..storage.noise import load_accounts
@@ -75,6 +76,7 @@ async def extend_run(fed: Federation, run: Run, extension: Extension, signature:
         Corrupt: The run's model, optimizer state or rule state is missing or damaged.
     """
     require_not_retired(run, "extended")
+    require_real(run)
     if not run.plan.trains:
         hint = f"to train its model, submit a plan with the file from 'foedus run fetch {run.id}'"
         raise RunStateError(f"run {run.id} only evaluates a model, and cannot be extended", hint=hint)

@@ -22,6 +22,7 @@ from ..monitoring.events import RunEvent
 from ..notices import check_metric
 from ..protection.committee.lost_members import release_replaced
 from ..rounds.suspension import disconnect_site
+from ..rounds.trial_runs import require_real
 from ..run_files import fetch_models
 from ..runs import RunManager
 from ..storage.bases import fetch_model, list_portable_parts
@@ -223,6 +224,7 @@ class OperationsService(HistoryMethods):
     ) -> AsyncIterator[common_pb2.Chunk]:
         """Stream a run's last, best or initial model, with all frozen tensors that the server holds."""
         record = self._fed.runs.find_listed(request.run)
+        require_real(record)
         run = views.summarise_run(self._fed, record, brief=True)
         digests = {"last": run.last_sha256, "best": run.best_sha256 or "", "initial": run.initial_sha256}
         if request.which not in digests:

@@ -28,6 +28,7 @@ from ..federation import Federation
 from ..flow_control.budget import TransferBudget
 from ..flow_control.transfers import UploadSource
 from ..rounds.assignments import find_broadcast, find_work_needing, find_work_with_patch
+from ..rounds.trial_runs import require_real
 from ..rounds.uploads import UploadReceiver
 from ..run_files import fetch_file, fetch_layout
 from ..storage.bases import fetch_model
@@ -226,7 +227,7 @@ def _find_run(fed: Federation, site: str, prefix: str) -> Run:
     if prefix:
         runs = [run for run in fed.runs.all() if run.id.startswith(prefix) or run.name == prefix]
     else:
-        runs = [run for run in fed.runs.all([RunState.FINISHED]) if run.plan.gossip is None]
+        runs = [run for run in fed.runs.all([RunState.FINISHED]) if run.plan.gossip is None and not run.plan.trial]
     runs = [run for run in runs if fed.participations.has_contributed(run.id, site)]
     id = resolve_name(prefix, {run.id: run.name for run in runs})
     runs = [run for run in runs if run.id.startswith(id)]
@@ -234,6 +235,7 @@ def _find_run(fed: Federation, site: str, prefix: str) -> Run:
         which = f"{len(runs)} runs with the name or ID {prefix!r:.80}, expected one" if prefix else "no finished run"
         raise NotFound(f"site {site} has contributed an update to {which}", hint="ask the researcher for the run's ID")
     run = runs[-1]
+    require_real(run)
     if run.plan.gossip is not None:
         raise NotFound(f"the models of gossip run {run.id} are stored only at its sites, and this site has none")
     if run.state is not RunState.FINISHED:

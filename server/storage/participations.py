@@ -19,7 +19,7 @@ from ...errors import InvalidUpdate, Objection
 from ...protos.messages import CountedUpdate, Phase, UploadHeader, Work
 from .audit_log import append_event
 from .database import Connection, Store, Upsert, given, matching
-from .database.schema import COUNTED_UPDATES, PARTICIPATIONS, ROUNDS
+from .database.schema import COUNTED_UPDATES, PARTICIPATIONS, ROUNDS, RUNS
 from .database.statements import Sql, prepare
 from .records import (
     EXCLUDED,
@@ -171,13 +171,16 @@ class ParticipationRecords:
 
         An attempt that failed, or that still awaits an update, has not been unmasked. A round that was lost in a
         restore may have been, and counts even in ``except_run``. So does a round that lost its committee, once its
-        updates were shared.
+        updates were shared. A trial run does not count, because it has no real updates.
         """
         rows = self.store.query(_select_masked_cohorts, base_sha256=base_sha256, except_run=except_run)
         cohorts: dict[Work, set[str]] = {}
         for row in rows:
             cohorts.setdefault(Work(row["run"], row["number"], Phase.TRAIN), set()).add(row["site"])
-        return cohorts
+        return {work: sites for work, sites in cohorts.items() if not self._is_trial(work.run)}
+
+    def _is_trial(self, run: str) -> bool:
+        return any(json.loads(text).get("trial") for (text,) in self.store.select(RUNS, "plan_json", id=run))
 
     def find_allowing_repeats(self, work: Work) -> set[str]:
         """Return the sites whose upload allowed other cohorts to start from the same model."""

@@ -21,7 +21,7 @@ from ....plan import ExamplePrivacy, LocalTraining
 from ....protos.messages import LayerReport
 from ...config import TaskEntry
 from ...config.cluster import ClusterSettings, ParallelLayout
-from ...config.data_rules import DataRules, get_data_rules
+from ...config.data_rules import DataRules, Imitation, get_data_rules
 from ...task import DpSgdParameters
 from ...training.class_numbering import DeclaredNames
 
@@ -93,6 +93,7 @@ class ClusterJob(Settings):
         device: The device type that the client has chosen for a task that names none.
         labels, declared_names: The run's class names and the task's own, so that no rank builds the model to read them.
         data_rules: The site's rules for the task's data.
+        imitation: In a trial run, how the ranks draw the synthetic records that replace the task's.
         subset: Train only on these examples of ``list_draws``, if there are any.
         has_checked_split: See ``TrainingJob``.
         training, seed, run, round, rounds, site: See ``TrainingJob``. Evaluation uses only ``training.parameters``.
@@ -114,6 +115,7 @@ class ClusterJob(Settings):
     unpadded: bool = False
     correction: JobCorrection | None = None
     data_rules: DataRules = Field(default_factory=get_data_rules)
+    imitation: Imitation | None = None
     head: str = Field(default_factory=get_run_head)
     num_sites: int = 0
     has_checked_split: bool = False

@@ -77,4 +77,4 @@ def _hash_inputs(task: SiteTask, training: LocalTraining, processes: int) -> str
     settings = task.settings.model_dump_json(include=_TIMED_SETTINGS)
     trained = training.model_dump_json(include={"batch_size", "optimizer", "momentum"})
     inputs = task.code_sha256, task.entry.model_dump_json(), settings, trained, task.device, processes
-    return hashlib.sha256(f"{inputs}/{torch.__version__}".encode()).hexdigest()[:16]
+    return hashlib.sha256(f"{inputs}/{torch.__version__}{task.imitation or ''}".encode()).hexdigest()[:16]

@@ -15,10 +15,12 @@ from ....errors import ConfigError
 from ....plan import LocalTraining
 from ...config import TaskEntry
 from ...config.cluster import ClusterSettings, ParallelLayout
+from ...config.data_rules import Imitation
 from ...config.devices.choice import SiteDevice, is_left_to_site, resolve_auto
 from ...task import never_stop, no_report
 from ...tasks.entry import load_task, require_code
 from ...tasks.placement import set_device
+from ...tasks.synthetic_records import SyntheticRecords
 from ...tasks.torch_task import BUILD_SEED, TorchTask
 from ...training.datasets import Data
 from ...training.loading import Batches
@@ -33,7 +35,7 @@ class SiteTask:
     """A task from ``site.toml`` with the information needed to launch ranks for it.
 
     ``base_folder`` is the site home, and ``folder`` is the cluster folder inside it. ``max_micro_batch_size`` is
-    the task's own limit, which applies unless ``settings`` has a micro-batch size. See ``ClusterJob`` for ``device``.
+    the task's own limit, which applies unless ``settings`` has a micro-batch size. ``ClusterJob`` explains the others.
     """
 
     name: str
@@ -44,6 +46,7 @@ class SiteTask:
     settings: ClusterSettings
     max_micro_batch_size: int | None = None
     device: Literal["cpu", "cuda"] = "cpu"
+    imitation: Imitation | None = None
 
 
 @contextmanager
@@ -65,6 +68,7 @@ def run_measurement_job(
         settings=settings,
         training=training,
         device=task.device,
+        imitation=task.imitation,
     )
     local = LocalJob(job=job, entry=task.entry, base_folder=task.base_folder)
     with job_folder(task.folder / "jobs") as folder:
@@ -88,6 +92,8 @@ def load_rank_task(rank: RankContext) -> tuple[TorchTask, torch.device]:
         )
     if is_left_to_site(task.device):  # all machines must agree
         set_device(task, SiteDevice(local.job.device))
+    if local.job.imitation is not None:
+        task = SyntheticRecords(task, local.job.imitation).build_task()
     device = task.checked_device
     if device.type != "cuda":
         return task, device

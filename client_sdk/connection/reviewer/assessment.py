@@ -124,7 +124,7 @@ class Assessor:
             self.budgets.ledger.unreserve(self.budgets.federation, run)
             return StudyReview(run, hash_review(message.request_json, message.num_sites), (retired,))
         plan, policy = read_stored_plan(message.request_json), load_policy(self.budgets.home)
-        task = self._find_task(policy, plan.task)
+        task = self.budgets.select_records(self._find_task(policy, plan.task), run)
         request = self._build_request(task, plan, run, message.num_sites, message.model_sha256, message.rounds_done)
         request = replace(request, calibrated_rounds=message.calibrated_rounds)
         objections = _list_policy_objections(policy, request) + self._check_consent(policy, run)
@@ -142,8 +142,9 @@ class Assessor:
             prepare_review(ColumnStore(self.budgets.home, run), task, message.scale, plan.training.parameters)
         numbering = ""
         if not any(one.scope == "study" for one in objections):
-            self._require_data_again(task, policy, request, control)
-            task = self._survey_data(task, policy, request, control)
+            if not task.is_trial:
+                self._require_data_again(task, policy, request, control)
+                task = self._survey_data(task, policy, request, control)
             self.budgets.studies.admit_code(run, task.code_sha256)
             task = replace(task, labels=parse_names(message.labels_json))
             if BaseState.from_json(message.base_state).head:
@@ -154,6 +155,8 @@ class Assessor:
         approved = request
         if any(one.scope == "study" for one in objections):
             review = self._estimate(policy, request, objections, traits)
+        elif task.is_trial:
+            review = self._accept_trial(task, policy, request, objections, control)
         else:
             request, approved = self._hold_to_approval(request)
             review = self._accept(task, policy, request, approved, objections, traits, control)
@@ -281,6 +284,23 @@ class Assessor:
         control.check()
         ledger.reserve(request.federation, request.run, decide)
         return reviews[0]
+
+    def _accept_trial(
+        self, task: SiteTask, policy: Policy, request: RunRequest, objections: Sequence[Objection], control: Control
+    ) -> Review:
+        """Review a trial run as if it were the real one, on synthetic records. Nothing is reserved."""
+        plan, budget = request.plan, self._read_budget(policy, request, self.budgets.ledger.chain.entries())
+        try:
+            traits = read_traits(task, plan, control, probe=_has_private_metrics(plan, budget.limits))
+            work = plan_training(task, outline_work(policy, request, budget, traits), self.site, control)
+        except (Interrupted, ConfigError):
+            raise
+        except Exception as error:  # noqa: BLE001  (a real run would wait for a repair)
+            failure = error if isinstance(error, TaskFailed) else redact_error(error)
+            raise ConfigError(f"the task failed in the trial run: {failure}", hint=failure.hint) from None
+        if (total := _compute_total(policy, work, budget)) is not None:
+            objections = check_policy(policy, request, total)
+        return review_run(policy, objections, work, budget, traits)
 
     def _require_data_again(self, task: SiteTask, policy: Policy, request: RunRequest, control: Control) -> None:
         """Check the data of a run that waits for this site. Missing classes would otherwise look like a conflict."""

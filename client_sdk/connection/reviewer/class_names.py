@@ -72,6 +72,9 @@ def review_classes(
     accepted = store.read(run)
     if accepted and accepted != labels:
         return "", [_CHANGED]
+    if task.is_trial:  # synthetic records have no class names to compare
+        store.save(run, labels)
+        return "", []
     classes = _ask_classes(task, request.plan.training, control)
     numbering = compare_classes(labels, classes)
     if labels and classes and not accepted and not _may_answer(store, task, classes, numbering.status):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hmac
 import math
 from dataclasses import replace
 
@@ -16,9 +15,8 @@ from ....privacy.events import Event, event_from_json
 from ....privacy.guarantee import Coverage
 from ....privacy.secagg.client.dp_events import make_example_event
 from ....protos.messages import LayerReport
-from ...policy.ledger.record_key import derive_secret
 from ...policy.ledger.reservations import PlannedUse
-from ...rounds.health import draw_noise
+from ...rounds.health import draw_shape_noise
 from ...rounds.isolation.site_tasks import SiteTask, call_task, read_layout
 from ...storage.home import SiteHome
 from ...studies.cost import RunWork, plan_rounds
@@ -62,11 +60,10 @@ def time_training(home: SiteHome, task: SiteTask, request: RunRequest, site: str
     which follows from the site's key and so stays the same however often it is asked.
     """
     plan = request.plan
-    if plan.example_privacy is None or not plan.trains or request.rounds_done or request.rounds_trained:
+    if plan.example_privacy is None or not plan.trains or plan.trial or request.rounds_done or request.rounds_trained:
         return 0
-    noise = draw_noise(int.from_bytes(hmac.digest(derive_secret(home.key), b"foedus/shape-check", "sha256")))
     job = _describe_job(plan, request.run, plan.rounds, site, 1)
-    seconds = call_task(task, EstimateSeconds(job, noise), control)
+    seconds = call_task(task, EstimateSeconds(job, draw_shape_noise(home)), control)
     if not seconds:
         return 0
     return 1 << min(max(round(math.log2(seconds)), _FEWEST_DOUBLINGS), _MOST_DOUBLINGS)

@@ -139,7 +139,8 @@ def object_to_share(error: BudgetExhausted, share: Share, dataset: str) -> Objec
     """Return the objection to a study that costs more than its share."""
     if share.source == "max_epsilon_per_study":
         key = f"datasets.{dataset}.{share.source}"
-        return Objection("budget/share", str(error), key, "lower the plan's ε", code=error.code)
+        fix = f"lower the plan's ε: set privacy.target_epsilon = {share.epsilon:g} or less"
+        return Objection("budget/share", str(error), key, fix, code=error.code)
     fix = "lower the plan's ε, or the site approves the study again with a larger --epsilon"
     return Objection("budget/share", str(error), fix=fix, remedy="approval", code=error.code)
 

@@ -40,6 +40,7 @@ from ...trainer.failures import SEE_LOG
 from ...trainer.review_calls import DescribePorted, ReadLayout
 from ...training.gpu_memory import release_gpu_memory
 from ..loading import InstalledTask, load_tasks, make_tabular_entry
+from ..trial_task import make_trial_task
 from .pool import WorkerPool
 from .task_spec import LoadTask, SiteFile
 from .worker_process import GRACE_SECONDS
@@ -77,6 +78,11 @@ class IsolatedTask:
     def code_sha256(self) -> str:
         """The digest of the only code that this object runs."""
         return self.load.code_sha256
+
+    @property
+    def is_trial(self) -> bool:
+        """Whether its workers have only synthetic records."""
+        return self.load.trial_noise is not None
 
 
 SiteTask: TypeAlias = InstalledTask | IsolatedTask
@@ -276,6 +282,19 @@ def refresh_task(task: SiteTask) -> SiteTask:
     return replace(task, load=replace(task.load, code_sha256=sha256))
 
 
+def replace_records(task: SiteTask, noise: float) -> SiteTask:
+    """Return the task of a trial run. It shares no worker, and no cache of anything but layouts, with the real one."""
+    rules = replace(task.rules, equal_rows="patients")  # a large synthetic set repeats its examples
+    if isinstance(task, IsolatedTask):
+        return replace(task, load=replace(task.load, trial_noise=noise), rules=rules)
+    if noise not in task.trial_tasks:
+        try:
+            task.trial_tasks[noise] = make_trial_task(task.task, noise)
+        except TaskFailed as error:  # a review would wait for it to pass
+            raise ConfigError(str(error), hint=error.hint) from None
+    return replace(task, task=task.trial_tasks[noise], is_trial=True, rules=rules)
+
+
 def call_task(task: SiteTask, call: Call[R], control: Control) -> R:
     """Perform a call in the task's worker, or in this thread for a Python object."""
     scope = control.scope or get_data_scope()
@@ -330,7 +349,8 @@ def release_devices(tasks: Mapping[str, SiteTask]) -> None:
         if isinstance(task, IsolatedTask):
             task.pool.release_device()
         else:
-            release_device(task.task)
+            for one in (task.task, *task.trial_tasks.values()):
+                release_device(one)
 
 
 def cancel_loads(tasks: Mapping[str, SiteTask]) -> None:

@@ -15,6 +15,7 @@ from ...tasks.placement import DeviceReport, report_device
 from ...trainer.call import Control, Load
 from ..loading import load_tasks, make_tabular_entry
 from ..readiness import open_task_mounts, record_task, require_gpu
+from ..trial_task import make_trial_task
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,13 +33,17 @@ class SiteFile:
 
 @dataclass(frozen=True, slots=True)
 class LoadTask(Load[DeviceReport]):
-    """Import the task ``name``, but only if its code has the digest ``code_sha256``."""
+    """Import the task ``name``, but only if its code has the digest ``code_sha256``.
+
+    With ``trial_noise``, the worker keeps only the result of ``make_trial_task``.
+    """
 
     activity = "loading the task"
 
     site: SiteFile
     name: str
     code_sha256: str
+    trial_noise: float | None = None
 
     def load(self) -> Task:
         """Import the task; raise ``ConfigError`` on failure."""
@@ -52,7 +57,7 @@ class LoadTask(Load[DeviceReport]):
         require_code(entry.entry, self.site.home, self.code_sha256)
         task = load_tasks({self.name: entry}, self.site.home, config.cluster, config.devices)[self.name].task
         require_gpu(SiteHome(self.site.home), config, task)
-        return task
+        return task if self.trial_noise is None else make_trial_task(task, self.trial_noise)
 
     def perform(self, task: Task, _control: Control) -> DeviceReport:
         """Describe the task's device, once the worker has called ``load``."""

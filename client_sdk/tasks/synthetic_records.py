@@ -1,0 +1,182 @@
+"""The task of a trial run, whose datasets are synthetic. See docs/design/studies.md.
+
+The records decide only what a review also depends on: their rounded number, and the shapes that most of them share.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter, defaultdict
+from collections.abc import Hashable
+from dataclasses import dataclass, field, fields, replace
+from functools import partial
+from itertools import product
+from typing import Any, cast
+
+import numpy as np
+import torch
+from torch.utils.data import DataLoader, Subset, TensorDataset, default_collate
+
+from ...core.class_names import use_labels
+from ...core.parameters import current_parameters, to_json, use_parameters
+from ...errors import ConfigError
+from ..config.data_rules import Imitation
+from ..data.cache import use_data_scope
+from ..dpsgd.checks.faults import find_working_example
+from ..dpsgd.checks.passes import open_passes, trial_mode
+from ..dpsgd.checks.synthetic import FILLS, Fill, can_synthesize, describe_schema, stack_copies, synthesize
+from ..dpsgd.gradients.model_state import ModelState
+from ..dpsgd.loading.stacking import is_stacking
+from ..dpsgd.precision import AutocastRunner
+from ..task import TrainingJob
+from ..training.batch_types import batch_leaves, describe_batch, map_batch
+from ..training.datasets import for_poisson_sampling
+from ..training.loading import CPU, Batches
+from .torch_data import TaskData
+from .torch_task import TorchTask
+from .typical import count_rounded, is_common, read_sample
+
+_LENGTHS = (128, 64, 32, 16, 8)  # of a dimension that varies between records; the first that suits the model applies
+_HELD_OUT_SHARE = 4  # training records for each held-out one, whose real number is private
+_MOST_DISTINCT, _MOST_VALUES = 20_000, 1 << 26  # a larger set repeats its examples
+_NO_TRIAL = "this task cannot have a trial run, because "
+_HINT = "simulate the plan, and then submit it with a small privacy.target_epsilon"
+
+
+@dataclass(frozen=True, slots=True)
+class _Shapes:
+    """What synthetic records take from the real ones. ``templates`` has a blank batch of one for each length."""
+
+    templates: dict[int, Any]
+    is_stacked: bool
+    num_units: int
+    examples_per_unit: int
+
+
+class _Records(Subset[Any]):
+    person_ids: list[int]
+
+
+@dataclass(frozen=True, kw_only=True)
+class TrialTask(TorchTask):
+    """A task whose data functions are those of ``records``."""
+
+    records: SyntheticRecords
+
+    def list_doubts(self, job: TrainingJob) -> tuple[str, ...]:
+        """Also say if the time is that of an assumed length."""
+        with use_parameters(job.training.parameters):
+            length = self.records.choose().length
+        text = f"the records vary in size, so the trial run's time is that of inputs of length {length}"
+        return super().list_doubts(job) + (text,) * bool(length)
+
+
+@dataclass(slots=True)
+class SyntheticRecords:
+    """The data functions that stand in for those of ``task``. The plan's parameters may change the shapes.
+
+    Attributes:
+        device: Where the model runs to find suitable values, unless ``imitation`` has them.
+    """
+
+    task: TorchTask
+    imitation: Imitation
+    device: torch.device | None = None
+    _parameters: str | None = None
+    _shapes: _Shapes = field(init=False)
+    _chosen: Imitation = field(init=False)
+    _sets: dict[bool, _Records] = field(default_factory=dict)
+
+    def build_task(self) -> TrialTask:
+        """Return a task with the same model and loss. It has no method of a subclass, which might read records."""
+        task = self.task
+        kept = {one.name: getattr(task, one.name) for one in fields(TorchTask)}
+        own: dict[str, Any] = {"train_data": partial(self._open, False), "collate": default_collate, "num_workers": 0}
+        if task.outline_evaluation().has_held_out:
+            own["test_data"] = partial(self._open, True)
+        if task.person is not None:
+            own["person"] = "person_ids"
+        return TrialTask(**kept | own | {"cache_data": False, "equal_rows": "patients"}, records=self)
+
+    def choose(self) -> Imitation:
+        """Return the length and the kind of values that suit the model.
+
+        Raises:
+            ConfigError: There are none, the records have no common structure, or DP-SGD cannot train the task.
+        """
+        if self._parameters != (parameters := to_json(current_parameters())):
+            self._parameters, self._sets = None, {}
+            self._shapes = _read_shapes(self.task, self.imitation.noise)
+            self._chosen = self.imitation if self.imitation.fill else self._try_values()
+            self._parameters = parameters
+        return self._chosen
+
+    def _try_values(self) -> Imitation:
+        device = self.device or self.task.checked_device
+        runner = AutocastRunner(self.task.fresh().to(device), self.task.precision, device)
+        state = ModelState(runner.model, parameters=False)  # the model function may return the same module every time
+        shortest = Batches([self._shapes.templates[min(self._shapes.templates)]], 1, stack_copies, device)
+        try:
+            with trial_mode(runner, shortest):
+                passes = open_passes(runner, self.task.private_losses, shortest)
+                for (length, template), fill in product(self._shapes.templates.items(), FILLS):
+                    if passes.run(partial(synthesize, template, fill, 0)).sketch is not None:
+                        return replace(self.imitation, length=length, fill=fill)
+                find_working_example(passes)  # it names a fault that does not lie in the values
+        finally:
+            runner.model.zero_grad()
+            state.restore()
+        raise ConfigError(f"{_NO_TRIAL}its model or loss accepts no synthetic values", hint=_HINT)
+
+    def _open(self, held_out: bool) -> DataLoader[Any]:
+        chosen, shapes = self.choose(), self._shapes
+        if held_out not in self._sets:
+            template = shapes.templates[chosen.length]
+            size = -(-shapes.num_units // (_HELD_OUT_SHARE if held_out else 1)) * shapes.examples_per_unit
+            num_values = sum(math.prod(getattr(leaf, "shape", ())) for leaf in batch_leaves(template))
+            count = min(size, _MOST_DISTINCT, max(1, _MOST_VALUES // max(1, num_values)))
+            seeds = range(held_out, 2 * count, 2)
+            examples: Any = [synthesize(template, cast("Fill", chosen.fill), seed) for seed in seeds]
+            if shapes.is_stacked:
+                examples = TensorDataset(*stack_copies(examples))
+            self._sets[held_out] = records = _Records(examples, [index % count for index in range(size)])
+            records.person_ids = [2 * (index // shapes.examples_per_unit) + held_out for index in range(size)]
+        collate = default_collate if shapes.is_stacked else stack_copies
+        return DataLoader(self._sets[held_out], self.task.evaluation_batch_size, collate_fn=collate)
+
+
+def _read_shapes(task: TorchTask, noise: float) -> _Shapes:
+    """Read the only records that a trial run touches: the sample of a review, and the IDs that give their number."""
+    task.layout()  # first, because the model function may draw a split and cache it
+    with use_labels(()), use_data_scope(None):  # whether the server's class names cause an error would show the site's
+        data = for_poisson_sampling(task.batches(task.train_data(), 1, CPU))
+        data = replace(data, examples=TaskData(task).list_checked(data))
+        num_units, num_examples = count_rounded(data.examples, task.find_units(data.examples))
+        groups: dict[Hashable, list[Any]] = defaultdict(list)
+        for _, single in read_sample(data):
+            groups[describe_batch(_describe_leaf, single)].append(single)
+    singles = max(groups.values(), key=len, default=[])
+    if not is_common(len(singles), noise) or not can_synthesize(singles[0]):
+        cause = "the site has too few readable records with the same structure of tensors, numbers and strings"
+        raise ConfigError(_NO_TRIAL + cause, hint=_HINT)
+    # With several batches, map_batch also drops the attributes in which their containers differ.
+    templates = {length: map_batch(partial(_make_blank, noise, length), *singles) for length in _LENGTHS}
+    longest = templates[_LENGTHS[0]]
+    varies = describe_schema(longest) != describe_schema(templates[_LENGTHS[-1]])
+    is_stacked = is_stacking(data.collate) and type(longest) is list and all(map(torch.is_tensor, longest))
+    per_unit = 1 if task.person is None else 1 << max(0, round(math.log2(num_examples / num_units)))
+    return _Shapes(templates if varies else {0: longest}, is_stacked, num_units, per_unit)
+
+
+def _describe_leaf(leaf: Any) -> Hashable:
+    return type(leaf), getattr(leaf, "dtype", None), getattr(leaf, "ndim", None)
+
+
+def _make_blank(noise: float, length: int, *leaves: Any) -> Any:
+    """Return zeros in place of a field's values in the sample. A size that most do not share becomes ``length``."""
+    first = leaves[0]
+    if not isinstance(first, torch.Tensor | np.ndarray):
+        return None if first is None else type(first)()
+    sizes = [Counter(values).most_common(1)[0] for values in zip(*(leaf.shape for leaf in leaves), strict=True)]
+    shape = [size if is_common(count, noise) else length for size, count in sizes]
+    return torch.zeros(shape, dtype=first.dtype) if torch.is_tensor(first) else np.zeros(shape, first.dtype)
