@@ -39,12 +39,13 @@ class Imitation:
 
     Attributes:
         noise: The site's noise in the test of whether most records share a shape.
-        length: The size of the dimensions that vary between records, or 0 if none does.
-        fill: The kind of values. It and ``length`` are unset until they have been tried on the model.
+        shortest, longest: The range of the dimensions that vary between records, or 0 if none does.
+        fill: The kind of values. It and the lengths are unset until they have been tried on the model.
     """
 
     noise: float
-    length: int = 0
+    shortest: int = 0
+    longest: int = 0
     fill: str = ""
 
 

@@ -114,7 +114,7 @@ class PrivacyBudgets:
             return task
         if self.ledger.chain.entries().list_run_uses([run]):
             raise SiteVeto(f"run {run} has used the site's records, so it cannot be a trial run")
-        return replace_records(task, draw_shape_noise(self.home))
+        return replace_records(task, run, draw_shape_noise(self.home))
 
     def plan_use(
         self,

@@ -31,7 +31,7 @@ class InstalledTask:
     base_state: str = ""  # the fingerprints of the run's frozen base
     rules: DataRules = NO_RULES
     is_trial: bool = False  # ``task`` has only synthetic records
-    trial_tasks: dict[float, Task] = field(default_factory=dict, repr=False, compare=False)  # by their noise
+    trial_tasks: dict[str, Task] = field(default_factory=dict, repr=False, compare=False)  # by run
 
 
 def make_tabular_entry(home: Path) -> TaskEntry:

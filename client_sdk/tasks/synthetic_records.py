@@ -24,7 +24,7 @@ from ..config.data_rules import Imitation
 from ..data.cache import use_data_scope
 from ..dpsgd.checks.faults import find_working_example
 from ..dpsgd.checks.passes import open_passes, trial_mode
-from ..dpsgd.checks.synthetic import FILLS, Fill, can_synthesize, describe_schema, stack_copies, synthesize
+from ..dpsgd.checks.synthetic import FILLS, Fill, can_synthesize, stack_copies, synthesize
 from ..dpsgd.gradients.model_state import ModelState
 from ..dpsgd.loading.stacking import is_stacking
 from ..dpsgd.precision import AutocastRunner
@@ -45,12 +45,17 @@ _HINT = "simulate the plan, and then submit it with a small privacy.target_epsil
 
 @dataclass(frozen=True, slots=True)
 class _Shapes:
-    """What synthetic records take from the real ones. ``templates`` has a blank batch of one for each length."""
+    """What synthetic records take from the real ones. ``blank`` is a batch of one, empty where sizes vary."""
 
-    templates: dict[int, Any]
+    blank: Any
+    varies: bool
     is_stacked: bool
     num_units: int
     examples_per_unit: int
+
+    def draw(self, length: int, fill: Fill, seed: int) -> Any:
+        """Return a synthetic batch of one, which has ``length`` where the records vary."""
+        return synthesize(map_batch(partial(_stretch, length), self.blank), fill, seed)
 
 
 class _Records(Subset[Any]):
@@ -66,9 +71,9 @@ class TrialTask(TorchTask):
     def list_doubts(self, job: TrainingJob) -> tuple[str, ...]:
         """Also say if the time is that of an assumed length."""
         with use_parameters(job.training.parameters):
-            length = self.records.choose().length
-        text = f"the records vary in size, so the trial run's time is that of inputs of length {length}"
-        return super().list_doubts(job) + (text,) * bool(length)
+            longest = self.records.choose().longest
+        text = f"the records vary in length, so the real run's time may differ from that of lengths up to {longest}"
+        return super().list_doubts(job) + (text,) * bool(longest)
 
 
 @dataclass(slots=True)
@@ -99,7 +104,7 @@ class SyntheticRecords:
         return TrialTask(**kept | own | {"cache_data": False, "equal_rows": "patients"}, records=self)
 
     def choose(self) -> Imitation:
-        """Return the length and the kind of values that suit the model.
+        """Return the lengths and the kind of values that suit the model.
 
         Raises:
             ConfigError: There are none, the records have no common structure, or DP-SGD cannot train the task.
@@ -112,16 +117,21 @@ class SyntheticRecords:
         return self._chosen
 
     def _try_values(self) -> Imitation:
-        device = self.device or self.task.checked_device
+        device, shapes = self.device or self.task.checked_device, self._shapes
         runner = AutocastRunner(self.task.fresh().to(device), self.task.precision, device)
         state = ModelState(runner.model, parameters=False)  # the model function may return the same module every time
-        shortest = Batches([self._shapes.templates[min(self._shapes.templates)]], 1, stack_copies, device)
+        data = Batches([shapes.draw(_LENGTHS[0], FILLS[0], 0)], 1, stack_copies, device)
         try:
-            with trial_mode(runner, shortest):
-                passes = open_passes(runner, self.task.private_losses, shortest)
-                for (length, template), fill in product(self._shapes.templates.items(), FILLS):
-                    if passes.run(partial(synthesize, template, fill, 0)).sketch is not None:
-                        return replace(self.imitation, length=length, fill=fill)
+            with trial_mode(runner, data):
+                passes = open_passes(runner, self.task.private_losses, data)
+
+                def works(length: int, fill: Fill) -> bool:
+                    return passes.run(partial(shapes.draw, length, fill, 0)).sketch is not None
+
+                for length, fill in product(_LENGTHS if shapes.varies else (0,), FILLS):
+                    if works(length, fill):  # examples of unequal length take more passes
+                        shortest = length // 2 + 1 if length and works(length // 2 + 1, fill) else length
+                        return replace(self.imitation, shortest=shortest, longest=length, fill=fill)
                 find_working_example(passes)  # it names a fault that does not lie in the values
         finally:
             runner.model.zero_grad()
@@ -131,12 +141,12 @@ class SyntheticRecords:
     def _open(self, held_out: bool) -> DataLoader[Any]:
         chosen, shapes = self.choose(), self._shapes
         if held_out not in self._sets:
-            template = shapes.templates[chosen.length]
+            lengths, fill = range(chosen.shortest, chosen.longest + 1), cast("Fill", chosen.fill)
             size = -(-shapes.num_units // (_HELD_OUT_SHARE if held_out else 1)) * shapes.examples_per_unit
-            num_values = sum(math.prod(getattr(leaf, "shape", ())) for leaf in batch_leaves(template))
-            count = min(size, _MOST_DISTINCT, max(1, _MOST_VALUES // max(1, num_values)))
-            seeds = range(held_out, 2 * count, 2)
-            examples: Any = [synthesize(template, cast("Fill", chosen.fill), seed) for seed in seeds]
+            leaves = batch_leaves(shapes.draw(chosen.longest, fill, 0))
+            num_values = sum(math.prod(getattr(leaf, "shape", ())) for leaf in leaves)
+            count = min(size, _MOST_DISTINCT, max(1, _MOST_VALUES // num_values))
+            examples: Any = [shapes.draw(lengths[i % len(lengths)], fill, 2 * i + held_out) for i in range(count)]
             if shapes.is_stacked:
                 examples = TensorDataset(*stack_copies(examples))
             self._sets[held_out] = records = _Records(examples, [index % count for index in range(size)])
@@ -160,23 +170,30 @@ def _read_shapes(task: TorchTask, noise: float) -> _Shapes:
         cause = "the site has too few readable records with the same structure of tensors, numbers and strings"
         raise ConfigError(_NO_TRIAL + cause, hint=_HINT)
     # With several batches, map_batch also drops the attributes in which their containers differ.
-    templates = {length: map_batch(partial(_make_blank, noise, length), *singles) for length in _LENGTHS}
-    longest = templates[_LENGTHS[0]]
-    varies = describe_schema(longest) != describe_schema(templates[_LENGTHS[-1]])
-    is_stacked = is_stacking(data.collate) and type(longest) is list and all(map(torch.is_tensor, longest))
+    blank = map_batch(partial(_make_blank, noise), *singles)
+    varies = any(0 in getattr(leaf, "shape", ()) for leaf in batch_leaves(blank))
+    is_stacked = is_stacking(data.collate) and not varies and type(blank) is list and all(map(torch.is_tensor, blank))
     per_unit = 1 if task.person is None else 1 << max(0, round(math.log2(num_examples / num_units)))
-    return _Shapes(templates if varies else {0: longest}, is_stacked, num_units, per_unit)
+    return _Shapes(blank, varies, is_stacked, num_units, per_unit)
 
 
 def _describe_leaf(leaf: Any) -> Hashable:
     return type(leaf), getattr(leaf, "dtype", None), getattr(leaf, "ndim", None)
 
 
-def _make_blank(noise: float, length: int, *leaves: Any) -> Any:
-    """Return zeros in place of a field's values in the sample. A size that most do not share becomes ``length``."""
+def _make_blank(noise: float, *leaves: Any) -> Any:
+    """Return zeros in place of a field's values in the sample. A size that most of them do not share becomes 0."""
     first = leaves[0]
     if not isinstance(first, torch.Tensor | np.ndarray):
         return None if first is None else type(first)()
     sizes = [Counter(values).most_common(1)[0] for values in zip(*(leaf.shape for leaf in leaves), strict=True)]
-    shape = [size if is_common(count, noise) else length for size, count in sizes]
-    return torch.zeros(shape, dtype=first.dtype) if torch.is_tensor(first) else np.zeros(shape, first.dtype)
+    return _make_zeros(first, [size if is_common(count, noise) else 0 for size, count in sizes])
+
+
+def _stretch(length: int, leaf: Any) -> Any:
+    shape = getattr(leaf, "shape", ())
+    return _make_zeros(leaf, [size or length for size in shape]) if 0 in shape else leaf
+
+
+def _make_zeros(like: Any, shape: list[int]) -> Any:
+    return torch.zeros(shape, dtype=like.dtype) if torch.is_tensor(like) else np.zeros(shape, like.dtype)

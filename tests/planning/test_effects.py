@@ -59,7 +59,7 @@ NOISE = {"secure.noise": "skellam", "secure.noise_multiplier": 1.0}
 # Keys that take effect in every plan that is not refused, by table. Rules, algorithms and codecs refuse the options
 # that they do not have.
 UNCONDITIONAL = {
-    "": "name task model rounds seed coordinator protection max_failed_rounds purpose approval_reference",
+    "": "name task model rounds seed coordinator protection max_failed_rounds purpose approval_reference trial",
     "cohort": "fraction count minimum quorum deadline_seconds round_seconds late patience_seconds sites exclude "
     "reconnect_seconds same_code wait_for",
     "buffer": "size algorithm staleness max_staleness max_lead",
@@ -189,6 +189,7 @@ ELSEWHERE = {
     "task": "end_to_end/test_run_sites.py",
     "purpose": "end_to_end/test_signed_studies.py",
     "approval_reference": "end_to_end/test_signed_studies.py",
+    "trial": "end_to_end/test_trial_runs.py",
     "model": "researcher/commands/test_plan_command.py",
     "coordinator": "simulations/virtual/test_run_sites.py",
     "protection": "server/protection/committee/test_auto_protection.py",

@@ -291,6 +291,40 @@ MUTATIONS = {
     ),
     "signed-plan-not-compared": Mutation("list_unsigned_keys", "test_the_server_cannot_move_or_alter_a_signature"),
     "study-not-checked": Mutation("StudyGate.admit", "test_assignment_beyond_the_approved_plan_is_refused"),
+    "trial-mark-changes": Mutation("_require_same_records", "test_the_server_cannot_change_whether_a_run_is_a_trial"),
+    "trial-with-real-task": Mutation(
+        "PrivacyBudgets.plan_use",
+        "test_a_trial_run_gets_no_real_task_and_no_free_query",
+        "task.is_trial != self.studies.is_trial(job.run)",
+        "False",
+    ),
+    "trial-with-free-query": Mutation(
+        "PrivacyBudgets.charge",
+        "test_a_trial_run_gets_no_real_task_and_no_free_query",
+        "use.purpose != 'answer'",
+        "True",
+    ),
+    "trial-exceeds-its-plan": Mutation(
+        "StudyGate._handle_excess", "test_a_trial_run_is_held_to_its_plan_under_any_policy", "history.is_trial", "False"
+    ),
+    "trial-selects-records": Mutation(
+        "History.waives_approval",
+        "test_parameters_that_could_select_records_need_an_approval",
+        "not plan.training.parameters",
+        "True",
+    ),
+    "trial-of-a-charged-run": Mutation(
+        "PrivacyBudgets.select_records",
+        "test_a_charged_run_does_not_become_a_trial_when_the_record_is_lost",
+        "self.ledger.chain.entries().list_run_uses([run])",
+        "False",
+    ),
+    "trial-with-real-lengths": Mutation(
+        "_make_blank",
+        "test_synthetic_records_have_only_the_shapes_that_most_records_share",
+        "is_common(count, noise)",
+        "True",
+    ),
     "study-code-unbound": Mutation("StudyGate.admit_code", "test_changed_code_needs_approval_again"),
     "study-share-ignored": Mutation("balance.require_share", "test_study_cannot_spend_more_than_its_share"),
     "upload-not-recorded": Mutation(

@@ -82,7 +82,7 @@ class IsolatedTask:
     @property
     def is_trial(self) -> bool:
         """Whether its workers have only synthetic records."""
-        return self.load.trial_noise is not None
+        return self.load.trial is not None
 
 
 SiteTask: TypeAlias = InstalledTask | IsolatedTask
@@ -282,17 +282,18 @@ def refresh_task(task: SiteTask) -> SiteTask:
     return replace(task, load=replace(task.load, code_sha256=sha256))
 
 
-def replace_records(task: SiteTask, noise: float) -> SiteTask:
+def replace_records(task: SiteTask, run: str, noise: float) -> SiteTask:
     """Return the task of a trial run. It shares no worker, and no cache of anything but layouts, with the real one."""
     rules = replace(task.rules, equal_rows="patients")  # a large synthetic set repeats its examples
     if isinstance(task, IsolatedTask):
-        return replace(task, load=replace(task.load, trial_noise=noise), rules=rules)
-    if noise not in task.trial_tasks:
+        return replace(task, load=replace(task.load, trial=(run, noise)), rules=rules)
+    if (synthetic := task.trial_tasks.get(run)) is None:
+        task.trial_tasks.clear()
         try:
-            task.trial_tasks[noise] = make_trial_task(task.task, noise)
+            synthetic = task.trial_tasks[run] = make_trial_task(task.task, noise)
         except TaskFailed as error:  # a review would wait for it to pass
             raise ConfigError(str(error), hint=error.hint) from None
-    return replace(task, task=task.trial_tasks[noise], is_trial=True, rules=rules)
+    return replace(task, task=synthetic, is_trial=True, rules=rules)
 
 
 def call_task(task: SiteTask, call: Call[R], control: Control) -> R:

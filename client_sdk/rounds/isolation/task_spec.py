@@ -35,7 +35,7 @@ class SiteFile:
 class LoadTask(Load[DeviceReport]):
     """Import the task ``name``, but only if its code has the digest ``code_sha256``.
 
-    With ``trial_noise``, the worker keeps only the result of ``make_trial_task``.
+    With ``trial``, which has a trial run and the noise, the worker keeps only the result of ``make_trial_task``.
     """
 
     activity = "loading the task"
@@ -43,7 +43,7 @@ class LoadTask(Load[DeviceReport]):
     site: SiteFile
     name: str
     code_sha256: str
-    trial_noise: float | None = None
+    trial: tuple[str, float] | None = None
 
     def load(self) -> Task:
         """Import the task; raise ``ConfigError`` on failure."""
@@ -57,7 +57,7 @@ class LoadTask(Load[DeviceReport]):
         require_code(entry.entry, self.site.home, self.code_sha256)
         task = load_tasks({self.name: entry}, self.site.home, config.cluster, config.devices)[self.name].task
         require_gpu(SiteHome(self.site.home), config, task)
-        return task if self.trial_noise is None else make_trial_task(task, self.trial_noise)
+        return task if self.trial is None else make_trial_task(task, self.trial[1])
 
     def perform(self, task: Task, _control: Control) -> DeviceReport:
         """Describe the task's device, once the worker has called ``load``."""
