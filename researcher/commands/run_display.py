@@ -79,7 +79,7 @@ class RunView:
             return None
         pace = statistics.median_low((t1 - t0) / (n1 - n0) for (n0, t0), (n1, t1) in pairwise(starts))
         number, started = starts[-1]
-        later: int = max(0, self.run.plan["rounds"] - number)
+        later: int = max(0, self.run.rounds_to_run - number)
         return later * pace + max(0.0, pace - (self.progress.time - started))
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
@@ -87,7 +87,7 @@ class RunView:
             return
         yield Text()
         yield _line(f"{run.name} ({run.id}) is {run.state}" + (f": {run.reason}" if run.reason else ""), "bold", 3)
-        total = max(1, run.plan["rounds"])
+        total = max(1, run.rounds_to_run)
         counts = ["evaluation only" if run.only_evaluates else f"{run.round}/{total} rounds"]
         if (seconds := self.estimate_seconds_left()) is not None:
             bound = "about" if run.plan["evaluation"]["target"] is None else "at most about"

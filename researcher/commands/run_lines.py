@@ -141,7 +141,7 @@ class WatchLines:
         events = [*self._earlier.pop(event.round, ()), event]
         if event.run.only_evaluates or self._is_routine(events):
             return []
-        total = str(event.run.plan["rounds"])
+        total = str(event.run.rounds_to_run)
         parts = [f"round {event.round:{len(total)}}/{total}"]
         parts += [_format_values(one) for one in events if one.metrics][-1:]
         details = [one.detail for one in events]
@@ -173,7 +173,7 @@ def _ends_round(event: Event) -> bool:
     """Return whether no evaluation of the round follows an event."""
     if event.name != "round_committed":
         return event.name == "round_evaluated"
-    return not read_schedule(event.run.plan).due(event.round, event.run.plan["rounds"])
+    return not read_schedule(event.run.plan).due(event.round, event.run.rounds_to_run)
 
 
 def _omit_warnings(event: Event) -> str:

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Literal
 from ...core import extensions
 from ...core.frames import add_metrics, make_frame
 from ...errors import Objection
+from ...plan import TRIAL_ROUNDS
 from .verdict import RunVerdict, decide_verdict, has_model_metrics
 
 if TYPE_CHECKING:
@@ -197,6 +198,12 @@ class RunSummary:
     def only_evaluates(self) -> bool:
         """True if the plan has ``rounds = 0``. The evaluation is then the run's round 1."""
         return self.plan.get("rounds") == 0
+
+    @property
+    def rounds_to_run(self) -> int:
+        """The plan's rounds, or those of its trial run."""
+        rounds: int = self.plan["rounds"]
+        return min(rounds, TRIAL_ROUNDS) if self.plan.get("trial") else rounds
 
     def summarise(self) -> dict[str, Any]:
         """Return the object that ``foedus run ls --json`` prints."""
