@@ -9,3 +9,4 @@ ROUND_FINISHED = "round/finished"
 POSTPONED = "postponed"  # the outcome of a ``StudyEnd`` that only frees the reservation of a run that has not started
 NOTHING_SPENT = "No privacy budget has been spent on this run"  # in the reason of a run that waits for a blocked site
 TRIAL_ESTIMATE = "trial_estimate"  # the code of the notice with which a trial run ends
+VARYING_LENGTHS = "the records vary in length"  # begins a warning in the review of a trial run

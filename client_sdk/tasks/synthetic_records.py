@@ -15,10 +15,11 @@ from typing import Any, cast
 
 import numpy as np
 import torch
-from torch.utils.data import DataLoader, Subset, TensorDataset, default_collate
+from torch.utils.data import Subset, TensorDataset, default_collate
 
 from ...core.class_names import use_labels
 from ...core.parameters import current_parameters, to_json, use_parameters
+from ...core.review_rules import VARYING_LENGTHS
 from ...errors import ConfigError
 from ..config.data_rules import Imitation
 from ..data.cache import use_data_scope
@@ -26,14 +27,14 @@ from ..dpsgd.checks.faults import find_working_example
 from ..dpsgd.checks.passes import open_passes, trial_mode
 from ..dpsgd.checks.synthetic import FILLS, Fill, can_synthesize, stack_copies, synthesize
 from ..dpsgd.gradients.model_state import ModelState
-from ..dpsgd.loading.stacking import is_stacking
+from ..dpsgd.loading.stacking import is_stacking, substitute_collate
 from ..dpsgd.precision import AutocastRunner
 from ..task import TrainingJob
 from ..training.batch_types import batch_leaves, describe_batch, map_batch
-from ..training.datasets import for_poisson_sampling
-from ..training.loading import CPU, Batches
+from ..training.datasets import Data, for_poisson_sampling
+from ..training.loading import CPU, Batches, Collate
 from .torch_data import TaskData
-from .torch_task import TorchTask
+from .torch_task import BUILD_SEED, TorchTask
 from .typical import count_rounded, is_common, read_sample
 
 _LENGTHS = (128, 64, 32, 16, 8)  # of a dimension that varies between records; the first that suits the model applies
@@ -50,6 +51,7 @@ class _Shapes:
     blank: Any
     varies: bool
     is_stacked: bool
+    collate: Collate
     num_units: int
     examples_per_unit: int
 
@@ -68,11 +70,15 @@ class TrialTask(TorchTask):
 
     records: SyntheticRecords
 
+    def batches(self, data: Data, batch_size: int, device: torch.device, seed: int = BUILD_SEED) -> Batches:
+        """Return batches that take the same passes of DP-SGD as real ones."""
+        return replace(super().batches(data, batch_size, device, seed), collate=self.records.get_collate())
+
     def list_doubts(self, job: TrainingJob) -> tuple[str, ...]:
         """Also say if the time is that of an assumed length."""
         with use_parameters(job.training.parameters):
             longest = self.records.choose().longest
-        text = f"the records vary in length, so the real run's time may differ from that of lengths up to {longest}"
+        text = f"{VARYING_LENGTHS}, so the trial run assumes lengths up to {longest}"
         return super().list_doubts(job) + (text,) * bool(longest)
 
 
@@ -96,7 +102,7 @@ class SyntheticRecords:
         """Return a task with the same model and loss. It has no method of a subclass, which might read records."""
         task = self.task
         kept = {one.name: getattr(task, one.name) for one in fields(TorchTask)}
-        own: dict[str, Any] = {"train_data": partial(self._open, False), "collate": default_collate, "num_workers": 0}
+        own: dict[str, Any] = {"train_data": partial(self._open, False), "collate": stack_copies, "num_workers": 0}
         if task.outline_evaluation().has_held_out:
             own["test_data"] = partial(self._open, True)
         if task.person is not None:
@@ -115,6 +121,10 @@ class SyntheticRecords:
             self._chosen = self.imitation if self.imitation.fill else self._try_values()
             self._parameters = parameters
         return self._chosen
+
+    def get_collate(self) -> Collate:
+        """Return the collate function of the sets, once one has been opened."""
+        return default_collate if self._shapes.is_stacked else self._shapes.collate
 
     def _try_values(self) -> Imitation:
         device, shapes = self.device or self.task.checked_device, self._shapes
@@ -138,7 +148,7 @@ class SyntheticRecords:
             state.restore()
         raise ConfigError(f"{_NO_TRIAL}its model or loss accepts no synthetic values", hint=_HINT)
 
-    def _open(self, held_out: bool) -> DataLoader[Any]:
+    def _open(self, held_out: bool) -> _Records:
         chosen, shapes = self.choose(), self._shapes
         if held_out not in self._sets:
             lengths, fill = range(chosen.shortest, chosen.longest + 1), cast("Fill", chosen.fill)
@@ -151,8 +161,7 @@ class SyntheticRecords:
                 examples = TensorDataset(*stack_copies(examples))
             self._sets[held_out] = records = _Records(examples, [index % count for index in range(size)])
             records.person_ids = [2 * (index // shapes.examples_per_unit) + held_out for index in range(size)]
-        collate = default_collate if shapes.is_stacked else stack_copies
-        return DataLoader(self._sets[held_out], self.task.evaluation_batch_size, collate_fn=collate)
+        return self._sets[held_out]
 
 
 def _read_shapes(task: TorchTask, noise: float) -> _Shapes:
@@ -174,7 +183,7 @@ def _read_shapes(task: TorchTask, noise: float) -> _Shapes:
     varies = any(0 in getattr(leaf, "shape", ()) for leaf in batch_leaves(blank))
     is_stacked = is_stacking(data.collate) and not varies and type(blank) is list and all(map(torch.is_tensor, blank))
     per_unit = 1 if task.person is None else 1 << max(0, round(math.log2(num_examples / num_units)))
-    return _Shapes(blank, varies, is_stacked, num_units, per_unit)
+    return _Shapes(blank, varies, is_stacked, substitute_collate(data.collate, stack_copies), num_units, per_unit)
 
 
 def _describe_leaf(leaf: Any) -> Hashable:

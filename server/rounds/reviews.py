@@ -31,7 +31,7 @@ def confirm_start(fed: Federation, run: Run, connected: Collection[str]) -> None
         if refusal := explain_refusal(run, reviews, {*connected} - list_unapproved(fed, run.id).keys(), starting=True):
             raise PolicyRefused(refusal)
     accepting = {site: review for site, review in reviews.items() if review.accepts}
-    numberings = {site: review.numbering for site, review in accepting.items()}
+    numberings = {site: review.numbering for site, review in accepting.items() if not run.plan.trial}
     classes = check_numbering(numberings, has_names=bool(fed.studies.find_labels(run.id)))
     for notice in (*list_training_notices(reviews), *check_exact_metrics(run.plan, accepting.values()), *classes):
         if not fed.runs.has_notice(run.id, notice.code):  # saves a transaction in every round

@@ -9,7 +9,8 @@ from statistics import median
 from sqlalchemy import select
 
 from ...core.notice import Notice
-from ...core.review_rules import TRIAL_ESTIMATE
+from ...core.review_rules import TRIAL_ESTIMATE, VARYING_LENGTHS
+from ...core.site_names import format_sites
 from ...errors import RunStateError
 from ...planning.check.duration import describe_run_cost, extrapolate_seconds, format_duration
 from ...planning.outline import outline_round
@@ -18,6 +19,7 @@ from ..notices import record_notice
 from ..storage.database import matching
 from ..storage.database.schema import TIMELINES
 from ..storage.records import Run
+from ..studies.review import list_reviews
 
 
 def require_real(run: Run) -> None:
@@ -36,6 +38,9 @@ def record_estimate(fed: Federation, run: Run) -> None:
     if by_site := _time_sites(fed, run):
         slowest = max(by_site, key=by_site.__getitem__)
         text += f" The slowest site is {slowest}, with {format_duration(by_site[slowest])} per round."
+    reviews = list_reviews(fed, run.id)
+    if guessed := [site for site in sorted(reviews) if any(VARYING_LENGTHS in one for one in reviews[site].warnings)]:
+        text += f" These times may be far off, because {VARYING_LENGTHS} at {format_sites(guessed)}."
     outline = outline_round(plan, len(rounds[-1].available), fed.layout(run.initial_sha256))
     record_notice(fed, run.id, Notice(TRIAL_ESTIMATE, f"{text} {describe_run_cost(outline, 0)}", "info"))
 

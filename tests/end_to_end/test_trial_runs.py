@@ -159,6 +159,7 @@ def test_the_messages_of_a_trial_run_do_not_depend_on_the_records(tmp_path, monk
     def list_sent(federation, *, trial):
         run = settle(federation.client, federation.client.submit(plan, make_notes_task(), trial=trial), 600)
         assert run.state == "finished", run.reason
+        assert ("vary in length at east, north, south" in run.verdict.result) == trial
         sent = {"metrics": [(one.evaluation_metrics, one.participations) for one in run.rounds]}
         for site, home in list_homes(federation).items():
             with StudyRecord(home).read() as histories:
