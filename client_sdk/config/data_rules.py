@@ -39,13 +39,12 @@ class Imitation:
 
     Attributes:
         noise: The site's noise in the test of whether most records share a shape.
-        shortest, longest: The range of the dimensions that vary between records, or 0 if none does.
+        lengths: The sizes of the dimensions that vary between records, in ascending order, or only 0 if none does.
         fill: The kind of values. It and the lengths are unset until they have been tried on the model.
     """
 
     noise: float
-    shortest: int = 0
-    longest: int = 0
+    lengths: tuple[int, ...] = ()
     fill: str = ""
 
 

@@ -77,7 +77,7 @@ class TrialTask(TorchTask):
     def list_doubts(self, job: TrainingJob) -> tuple[str, ...]:
         """Also say if the time is that of an assumed length."""
         with use_parameters(job.training.parameters):
-            longest = self.records.choose().longest
+            longest = self.records.choose().lengths[-1]
         text = f"{VARYING_LENGTHS}, so the trial run assumes lengths up to {longest}"
         return super().list_doubts(job) + (text,) * bool(longest)
 
@@ -140,8 +140,9 @@ class SyntheticRecords:
 
                 for length, fill in product(_LENGTHS if shapes.varies else (0,), FILLS):
                     if works(length, fill):  # examples of unequal length take more passes
-                        shortest = length // 2 + 1 if length and works(length // 2 + 1, fill) else length
-                        return replace(self.imitation, shortest=shortest, longest=length, fill=fill)
+                        shorter = [length * eighths // 8 for eighths in (5, 6, 7) if length]
+                        lengths = (*(one for one in shorter if works(one, fill)), length)
+                        return replace(self.imitation, lengths=lengths, fill=fill)
                 find_working_example(passes)  # it names a fault that does not lie in the values
         finally:
             runner.model.zero_grad()
@@ -151,9 +152,9 @@ class SyntheticRecords:
     def _open(self, held_out: bool) -> _Records:
         chosen, shapes = self.choose(), self._shapes
         if held_out not in self._sets:
-            lengths, fill = range(chosen.shortest, chosen.longest + 1), cast("Fill", chosen.fill)
+            lengths, fill = chosen.lengths, cast("Fill", chosen.fill)
             size = -(-shapes.num_units // (_HELD_OUT_SHARE if held_out else 1)) * shapes.examples_per_unit
-            leaves = batch_leaves(shapes.draw(chosen.longest, fill, 0))
+            leaves = batch_leaves(shapes.draw(lengths[-1], fill, 0))
             num_values = sum(math.prod(getattr(leaf, "shape", ())) for leaf in leaves)
             count = min(size, _MOST_DISTINCT, max(1, _MOST_VALUES // num_values))
             examples: Any = [shapes.draw(lengths[i % len(lengths)], fill, 2 * i + held_out) for i in range(count)]

@@ -198,7 +198,7 @@ def test_synthetic_records_have_only_the_shapes_that_most_records_share():
         )
         return list(make_trial_task(task, 0.0).open_records(held_out=False))
 
-    for lengths, expected in (([7] * 52 + [300], [7]), (range(10, 63), range(65, 120))):
+    for lengths, expected in (([7] * 52 + [300], [7]), (range(10, 63), [80, 96, 112, 128])):
         records = draw(lengths)
         assert len(records) == 55
         assert {one["x"].shape for one in records} == {(1, length, 5) for length in expected}
