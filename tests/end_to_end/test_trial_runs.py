@@ -128,9 +128,9 @@ class Notes(nn.Module):
 def make_notes_task(size=100, *, is_other=False):
     """Return a task with notes of unequal length. The other one differs in all but its rounded size."""
     generator = torch.Generator().manual_seed(size + is_other)
-    low, high = (30, 33) if is_other else (3, 6)
+    low, high = (30, 33) if is_other else (9, 12)
     lengths = torch.randint(low, high, (2 * size,), generator=generator).tolist()
-    rows = [(torch.randint(low, high, (n,), generator=generator), int(is_other or n % 2)) for n in lengths]
+    rows = [(torch.randint(low, low + 20, (n,), generator=generator), int(is_other or n % 2)) for n in lengths]
     training, held_out = (rows[: size - 3], rows[size:]) if is_other else (rows[:size], rows[size : size + 60])
     return foedus.TorchTask(
         name="risk",

@@ -1182,7 +1182,7 @@ MUTATIONS = {
         "False",
     ),
     "review-times-one-person": Mutation(
-        "torch_timing.estimate_training_seconds",
+        "typical.count_rounded",
         "test_a_review_does_not_show_one_person_s_number_of_records",
         "0.9",
         "1.0",
