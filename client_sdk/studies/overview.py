@@ -541,7 +541,7 @@ def _describe(study: Study, history: History, subject: Proposal, files: SiteFile
         columns_differ=column_check.is_waiting,
         is_refused=refusal is not None or any(one.scope == "study" for one in objections),
         is_idle=bool(study.connection) or status.is_paused or awaits_others,
-        needed_epsilon=noisy,
+        needed_epsilon=0.0 if history.is_trial else noisy,
         spent_epsilon=spent,
     )
     found = find_state(history, conditions)
@@ -582,7 +582,7 @@ def _describe(study: Study, history: History, subject: Proposal, files: SiteFile
         exposures=exposures,
         server_seat=server_seat,
         conflicts=tuple(map(describe_conflict, objections)),
-        costs=tuple(list_costs(terms.plan, targets, outlook.metrics)) if terms.plan and not terms.tabular else (),
+        costs=tuple(list_costs(plan, targets, outlook.metrics)) if plan and not plan.trial else (),
         cautions=(*forecast, *_list_cautions(terms, latest.num_sites)),
         training_changes=(*changes.warnings, *changes.notes),
         records=data.facts,
@@ -603,7 +603,7 @@ def _describe(study: Study, history: History, subject: Proposal, files: SiteFile
         messages=summarise_messages(history.messages, properties),
         request=json.loads(stated.model_dump_json()) if stated else {},
         sha256=subject.sha256 if subject.request_json else "",
-        requested_epsilon=requested,
+        requested_epsilon=0.0 if history.is_trial else requested,
         noisy_epsilon=noisy,
         needs_epsilon=noisy is None and not asks_exact and limits.max_epsilon is not None,
         approved_epsilon=history.approval.epsilon if history.approval else None,
