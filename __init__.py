@@ -40,6 +40,7 @@ __all__ = [
     "import_model",
     "local_federation",
     "needs_weights",
+    "pack_source",
     "predict",
     "segmentation_task",
     "show_dashboard",
@@ -60,6 +61,7 @@ if TYPE_CHECKING:
     from .client_sdk.site import Site
     from .client_sdk.site_models import adapt_site_model, evaluate_site_model
     from .client_sdk.task import LocalResult, TrainingJob
+    from .client_sdk.task_source.packing import pack_source
     from .client_sdk.tasks.adapters.flower.task import from_flower
     from .client_sdk.tasks.adapters.lightning import from_lightning
     from .client_sdk.tasks.adapters.trainer import from_trainer
@@ -112,6 +114,7 @@ _HOMES = {
     "import_model": ".client_sdk.tasks.interchange.importing",
     "local_federation": ".simulations.launch",
     "needs_weights": ".client_sdk.training.conversion",
+    "pack_source": ".client_sdk.task_source.packing",
     "predict": ".extensions.no_code.site.scoring",
     "segmentation_task": ".extensions.segmentation.task",
     "show_dashboard": ".simulations.dashboard",

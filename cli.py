@@ -105,14 +105,21 @@ class LazyGroup(click.Group):
             formatter.write_dl([(name, text) for name, (_, text) in COMMANDS.items()])
 
 
-def _load_task(entry: str, parameters: tuple[str, ...]) -> object:
-    """Load a task for ``run submit``, which receives this function because the server never imports site code."""
-    from .client_sdk.commands.task import load_entry
+class _TaskFiles:
+    """The access of ``foedus run`` to a task's files. It receives this because the server never imports site code."""
 
-    return load_entry(entry, parameters)
+    def load(self, entry: str, parameters: tuple[str, ...]) -> object:
+        from .client_sdk.commands.task import load_entry
+
+        return load_entry(entry, parameters)
+
+    def pack(self, entry: str) -> object:
+        from .client_sdk.task_source.packing import pack_source
+
+        return pack_source(entry)
 
 
-@click.group(cls=LazyGroup, context_settings={"obj": _load_task}, epilog="Run 'foedus COMMAND --help' for more.")
+@click.group(cls=LazyGroup, context_settings={"obj": _TaskFiles()}, epilog="Run 'foedus COMMAND --help' for more.")
 @click.version_option(__version__, prog_name="foedus")
 def root() -> None:
     """Federated learning for sites that must not share their data."""

@@ -1100,7 +1100,7 @@ class Plan(_AdaptiveSettings):
 
     Attributes:
         name: Name of the run.
-        task: Name of the task, as installed at the sites.
+        task: Name of the task.
         model: Path of the initial model, relative to the plan file. It is read once, at submission.
         rounds: Number of rounds. In an asynchronous run, a round is one aggregation of the buffer. With 0, the sites
             only evaluate the model, once. The default is "auto". With automatic DP-SGD settings, that is 31 short

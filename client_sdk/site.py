@@ -29,6 +29,7 @@ from .diagnostics.monitoring.endpoint import serve_metrics
 from .policy.code_approval import load_policy
 from .policy.ledger.record_key import open_record_key
 from .rounds.budget import PrivacyBudgets, open_ledger
+from .rounds.isolation.proposed_tasks import TaskVersions
 from .rounds.isolation.site_tasks import OfferedTasks, SiteWorkers, assign_device, load_site_task, view_tasks
 from .rounds.isolation.task_spec import SiteFile
 from .rounds.loading import InstalledTask
@@ -80,7 +81,8 @@ class Site:
         load_policy(home)
         home.create()
         if not isolate:
-            return Site(home, config, {name: load_site_task(home.path, config, name) for name in config.tasks})
+            own = (name for name in config.tasks if name not in config.proposed_tasks)
+            return Site(home, config, {name: load_site_task(home.path, config, name) for name in own})
         workers = SiteWorkers(file)
         return Site(home, config, cast("dict[str, InstalledTask]", workers.load_tasks()), _workers=workers)
 
@@ -136,11 +138,12 @@ class Site:
         shutil.rmtree(home.sums / "files", ignore_errors=True)  # the secret shares of retired modes
         secagg_store = SecAggStore.open(home.sums)
         budgets = PrivacyBudgets(home, self.config.federation, open_ledger(home, self.config.ledger))
+        tasks = TaskVersions(OfferedTasks(view_tasks(self.tasks), home.path, self._workers), home.path, self.config)
         connection = ServerConnection(
             self.config.name,
             self.config.server,
             home,
-            OfferedTasks(view_tasks(self.tasks), home.path, self._workers),
+            tasks,
             outbox,
             secagg_store,
             budgets,
@@ -178,6 +181,7 @@ class Site:
                 self._write_status(connection, running=False)
             secagg_store.close()
             outbox.close()
+            await asyncio.to_thread(tasks.stop)
 
     async def _serve_until_signal(self) -> None:
         serving = asyncio.create_task(self.serve())

@@ -37,10 +37,12 @@ from .policy.schema import Policy
 from .rounds.gossip.model_store import GossipStore
 from .rounds.loading import load_tasks, make_tabular_entry
 from .storage.home import SiteHome
+from .studies.proposed_code import use_run_code
 from .studies.record import StudyRecord
 from .studies.secret_runs import find_secret_run
 from .studies.surveys import SurveyStore
 from .task import Task
+from .task_source.versions import VersionStore, load_config
 from .tasks.column_check import list_column_names
 from .tasks.interchange.importing import import_model
 from .tasks.personal.received import ReceivedRun, ReceivedStore
@@ -144,6 +146,7 @@ def adapt_site_model(
     sections |= describe_tabular_model(path)
     warning = write_card(path, ModelCard(name=path.stem, sections=sections, sha256=digest), mode=0o600)
     if subject.run:
+        VersionStore(site.path).note_model(digest, subject.run)
         save_comparison(site, subject.run, comparison)
     if warning:
         comparison.notes.append(warning)
@@ -190,7 +193,9 @@ def _open_subject(
         raise NotFound(f"this site keeps no model of {which}", hint=f"for an older run, {FETCH} without the run's name")
     elif not name and len(config.tasks) == 1:
         [name] = config.tasks
-    entries = {TABULAR_TASK: make_tabular_entry(home.path), **config.tasks}
+    source = VersionStore(home.path).find_run(Path(file)) if file and not key else ""
+    with use_run_code(home, source or run):
+        entries = {TABULAR_TASK: make_tabular_entry(home.path), **load_config(home.path).tasks}
     if name not in entries:
         raise ConfigError("the model's task is unknown here", hint=f"pass --task, one of {', '.join(entries)}")
     require_approved(home, name)

@@ -220,7 +220,7 @@ class EvaluationOutline:
 
 
 class Task(Protocol):
-    """Training and evaluation code installed at a site. It is never sent over the network."""
+    """Training and evaluation code that runs at a site."""
 
     @property
     def name(self) -> str:

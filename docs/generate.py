@@ -76,9 +76,10 @@ API = {
         "Site(from_home run serve) Standardize(center scale fit) TensorBoardTracker TorchTask(layout initial) "
         "TrainingJob(correct_gradients correct_module) connect current_parameters export_model format_results "
         "from_flower from_lightning from_trainer huggingface_task import_model local_federation needs_weights predict "
-        "segmentation_task simulate simulate_analysis simulate_gain sklearn_task split_records split_seed write_report"
+        "segmentation_task simulate simulate_analysis simulate_gain sklearn_task split_records split_seed write_report "
+        "pack_source"
     ),
-    "foedus.server.api.client": "Client(submit runs show watch wait export extend fetch sites query analyse)",
+    "foedus.server.api.client": "Client(submit runs show watch wait export amend extend fetch sites query analyse)",
     "foedus.server.api.results": (
         "RunSummary(ended) Run(metrics performance verdict curve frame site_frame) Round(complete num_sites) "
         "RunVerdict(usable) Notice Event FetchedModel Member"

@@ -55,12 +55,14 @@ class AmendedPlan:
         changes: The old and the new value of each changed number, by its key, such as "cohort.minimum".
         notes: Consequences that the operator should know.
         warnings: Consequences that weaken privacy or may stall the run.
+        code_sha256: The digest of the task's new code, if the amendment brings any.
     """
 
     plan: Plan
     changes: Mapping[str, tuple[float | None, float | None]]
     notes: tuple[str, ...]
     warnings: tuple[str, ...]
+    code_sha256: str = ""
 
 
 def amend_plan(plan: Plan, amendment: Amendment, num_sites: int, layout: Layout) -> AmendedPlan:

@@ -27,6 +27,7 @@ MAX_SECURE_BYTES = 4 << 20  # a secure aggregation message, or a roster
 MAX_WORDS_BYTES = 4 << 20  # a site's masked answer to a query, or its masked evaluation (``SecureMessage.words``)
 MAX_QUERY_BYTES = 256 << 10  # JSON of an analytics query or of the evaluation settings
 MAX_PROPOSAL_BYTES = 1 << 20  # JSON of a plan with all its defaults
+MAX_SIGNATURES_BYTES = 3 << 20  # a study's signed statements, with all versions of its code
 MAX_PROPOSED_SITES = 10_000  # sites for which a study is described to a site's administrator
 MAX_STATUS_SITES = 12  # names in each list of a ``StudyStatus``
 MAX_PEER_RECORD_BYTES = 512  # signed record that introduces a site to its peers in gossip (decentralised) training

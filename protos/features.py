@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from ..core.extensions import TABULAR_TASK
 from ..plan import Plan
 from .messages import Assignment, Hello
 
+ACCEPTS_CODE = "accepts-code"  # the feature of a site that considers the code that a study brings
 COLLUDING_ALL_BUT = "colluding-all-but:"  # followed by that key's value in the site's policy
 HOMOMORPHIC = "homomorphic"  # the feature of a site that has TenSEAL
 
@@ -20,6 +22,11 @@ def list_required_features(settings: Plan | Assignment) -> dict[str, str]:
     if settings.compression is not None and settings.compression.name not in ("none", "auto"):
         required[f"compression:{settings.compression.name}"] = f"the codec {settings.compression.name!r}"
     return required
+
+
+def offers_task(hello: Hello, task: str) -> bool:
+    """Return whether a site has a task, or may get it from a study."""
+    return any(offer.name == task for offer in hello.tasks) or (ACCEPTS_CODE in hello.features and task != TABULAR_TASK)
 
 
 def mixes_by_agreement(plan: Plan) -> bool:

@@ -61,6 +61,7 @@ SealedLedger = Annotated[bytes, at_most(bounds.LEDGER_STATE_BYTES)]
 CommitteeBytes = Annotated[bytes, at_most(bounds.MAX_COMMITTEE_BYTES)]
 ProposalText = Annotated[str, at_most(bounds.MAX_PROPOSAL_BYTES)]
 ProposalBytes = Annotated[bytes, at_most(bounds.MAX_PROPOSAL_BYTES)]
+Signatures = Annotated[bytes, at_most(bounds.MAX_SIGNATURES_BYTES)]
 NumSites = Annotated[int, capped(bounds.MAX_PROPOSED_SITES)]
 NumRounds = Annotated[int, capped(bounds.MAX_ROUND)]
 Epsilon = Annotated[float, between(0, math.inf)]
@@ -702,7 +703,7 @@ class StudyProposal:
     is_query: bool
     num_sites: NumSites
     tabular_json: ProposalText = ""
-    signatures: ProposalBytes = field(default=b"", repr=False)  # see ``privacy/submitters``
+    signatures: Signatures = field(default=b"", repr=False)  # see ``privacy/submitters``
     asks_review: bool = False
     model_sha256: OptionalDigest = ""
     rounds_done: NumRounds = 0

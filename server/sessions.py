@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
 
+from ..protos.features import offers_task
 from ..protos.messages import SPLIT_WORKER, Hello, ServerMessage, StudyReview, StudyStatus, TaskSchema, Work
 from ..protos.versions import describe_mismatch
 
@@ -138,9 +139,7 @@ class Sessions:
         return sorted(
             session.site
             for session in self._live.values()
-            if not session.closing
-            and any(offer.name == task for offer in session.hello.tasks)
-            and (session.hello.peer_card or not peers)
+            if not session.closing and offers_task(session.hello, task) and (session.hello.peer_card or not peers)
         )
 
     def find_committee_record(self, site: str) -> bytes:
@@ -156,12 +155,11 @@ class Sessions:
     def list_lacking(self, task: str) -> list[str]:
         """Return the sorted names of the connected sites that do not offer ``task``."""
         sessions = (live for live in self._live.values() if not live.closing)
-        return sorted(live.site for live in sessions if all(offer.name != task for offer in live.hello.tasks))
+        return sorted(live.site for live in sessions if not offers_task(live.hello, task))
 
     def list_other_offers(self, task: str) -> list[set[str]]:
         """Return the task names of each connected site that does not offer ``task``."""
-        offers = ({offer.name for offer in live.hello.tasks} for live in self._live.values() if not live.closing)
-        return [names for names in offers if task not in names]
+        return [{offer.name for offer in self._live[site].hello.tasks} for site in self.list_lacking(task)]
 
     def send(self, site: str, message: ServerMessage) -> None:
         """Send a message if the site is connected. Otherwise drop it: the site catches up when it reconnects."""

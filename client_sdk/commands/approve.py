@@ -55,16 +55,16 @@ def approve(
     examples, and prints any question.
     """
     from ...core.configuration import load
-    from ..config import SiteConfig
     from ..policy import Policy
     from ..policy.code_approval import approve_review, list_changed_tasks, review_tasks
     from ..policy.consent import declare_equal_rows
     from ..storage.home import SiteHome
+    from ..task_source.versions import load_config
 
     if equal_rows and (task is None or dry_run):
         raise click.UsageError("--equal-rows needs a TASK, and cannot be combined with --dry-run")
     site_home = SiteHome(home)
-    entries = load(SiteConfig, site_home.config).tasks
+    entries = load_config(home).tasks
     if task is not None and task not in entries:
         raise ConfigError(f"{site_home.config} has no task {task!r}", hint=f"its tasks: {', '.join(entries) or 'none'}")
     reviews = review_tasks(site_home, entries, task)
@@ -171,13 +171,14 @@ def _summarise(review: Review, approved: bool) -> dict[str, Any]:
 
 
 def _format_review(review: Review) -> str:
+    from ..policy.code_approval import format_diff
+
     if review.compared:
         lines = [f"The code of task {review.task} has changed since it was approved:"]
     else:
         lines = [f"There is no copy of approved code for task {review.task}, so all of its files are shown:"]
     lines += [f"  {change.change:9}{change.name}" for change in review.changes]
     for change in review.changes:
-        body = change.diff.replace("\r\n", "\n").split("\n")[:-1] or ["(empty, or a compiled module)"]
-        lines += ["", f"--- approved/{change.name}", f"+++ current/{change.name}", *body]
+        lines += ["", f"--- approved/{change.name}", f"+++ current/{change.name}", *format_diff(change.diff)]
     lines += ["", f"code_sha256: {review.pin or 'none'} -> {review.code.sha256}"]
-    return "\n".join(escape(line.expandtabs(4)) for line in lines)
+    return "\n".join(map(escape, lines))

@@ -108,18 +108,17 @@ def profile(
 
 
 def _load_site_task(home: Path, name: str, processes: int | None) -> SiteTask:
-    from ...core.configuration import load
     from ...errors import ConfigError
     from ..cluster.jobs.site_task import SiteTask, apply_task_precision, read_device_type
-    from ..config import SiteConfig
     from ..config.devices.visibility import avoid_missing_compiler, restrict_gpus
     from ..storage.home import SiteHome
+    from ..task_source.versions import load_config
     from ..tasks.entry import code_sha256, load_task
     from ..tasks.placement import place_task
     from ..tasks.torch_task import TorchTask
 
     site_home = SiteHome(home)
-    config = load(SiteConfig, site_home.config)
+    config = load_config(home)
     entry = config.tasks.get(name)
     if entry is None:
         known = ", ".join(config.tasks) or "none"

@@ -7,7 +7,7 @@ import json
 import math
 import sys
 from collections import UserDict
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -50,7 +50,7 @@ def site() -> None:
     """Join a federation and take part in its runs.
 
     \b
-    foedus site join INVITATION --task task.py:task
+    foedus site join INVITATION
     foedus site up --dashboard
     foedus site doctor
     """
@@ -92,18 +92,19 @@ def join(
     """Join a federation with an invitation.
 
     INVITATION is the invitation text or a file that contains it. The site generates its keys locally and requests a
-    certificate. The new policy.toml allows each --task, pinned to its current code. Omit --task to register
-    a table with 'foedus site data add' instead, or to serve only on the committee.
+    certificate. Without --task, the site considers the code that studies bring, and runs it once you have approved it.
+    With --task, it runs only that code, which the new policy.toml pins.
 
     By default, the site has a privacy budget of ε = 8, approves each study and requires secure aggregation.
     'foedus site policy' changes that later.
     """
     from ...core.configuration import load, validate
     from ...protos.invitation import read_invitation
-    from ..config import SiteConfig, TaskEntry
+    from ..config import SiteConfig, TaskEntry, parse_parameter
     from ..connection.enrolment import join as enrol
     from ..connection.enrolment import mark_split_worker
     from ..policy.code_approval import keep_joined_code
+    from ..policy.consent import accept_code
     from ..rounds.readiness import record_setup, require_gpu
     from ..storage.home import SiteHome
     from ..task_source.snapshot import read_code
@@ -112,6 +113,8 @@ def join(
 
     if split_worker and not entries:
         raise click.UsageError("a split worker needs the --task whose layers it runs")
+    if parameters and not entries:
+        raise click.UsageError("--with needs --task; give the arguments of a study's code when you approve the study")
     invited = read_invitation(invitation)
     values = dict(map(parse_parameter, parameters))
     tasks: dict[str, TaskEntry] = {}
@@ -145,6 +148,8 @@ def join(
     lines, start = [welcome], f"foedus site up --home {home}"
     if tasks:
         lines.append(f"allowed by {site_home.policy}: {', '.join(tasks)}")
+    if is_new and not tasks:
+        accept_code(site_home)
     try:
         policy = set_defences(site_home, max_epsilon, approve_studies, profile, loosen=False)
     except ConfigError as error:
@@ -152,7 +157,7 @@ def join(
             str(error), hint="the site has joined; to weaken its policy, use 'foedus site policy'"
         ) from error
     has_flags = (max_epsilon, approve_studies, profile) != (None, None, None)
-    if has_flags or (tasks and not split_worker):
+    if has_flags or not split_worker:
         lines += describe_defences(policy, home)
     if policy.approve_studies and not split_worker:
         start += " --dashboard"
@@ -175,9 +180,10 @@ def join(
     if tasks or policy.tasks or policy.data.tables:
         lines.append(f"Next: {start}")
     else:
-        lines.append(f"Next, to use a CSV or Excel file: foedus site data add FILE --columns A,B,C --home {home}")
-        lines.append("(For your own training code, see docs/guides/porting.md. A committee host needs no data.)")
-        lines.append(f"Then: {start}")
+        lines.append(
+            f"To use a CSV or Excel file without code: foedus site data add FILE --columns A,B,C --home {home}"
+        )
+        lines.append(f"Next: {start}")
     echo("\n".join(lines))
 
 
@@ -414,19 +420,6 @@ def leave(home: Path, yes: bool) -> None:
     echo("this site has left; the federation administrator can now revoke its name")
 
 
-def parse_parameter(text: str) -> tuple[str, Any]:
-    """Parse ``KEY=VALUE``, reading the value as JSON if possible and as text otherwise."""
-    key, sign, value = text.partition("=")
-    if not sign:
-        raise ConfigError(f"--with {text!r} is not KEY=VALUE")
-    try:
-        return key, json.loads(value)
-    except ValueError:
-        return key, value
-    except RecursionError:
-        raise ConfigError(f"the value of --with {key!r} is nested too deeply") from None
-
-
 def _resolve_entry(entry: str) -> str:
     """Resolve a file entry against the working directory, because ``site.toml`` would resolve it against the home."""
     source, _, attribute = entry.partition(":")
@@ -492,6 +485,7 @@ def _find_role(home: SiteHome, *, has_tables: bool) -> str:
     from ...errors import ConfigError
     from ...privacy.submitters.members import Role
     from ..config import SiteConfig
+    from ..policy import Policy
 
     try:
         config = load(SiteConfig, home.config)
@@ -501,6 +495,9 @@ def _find_role(home: SiteHome, *, has_tables: bool) -> str:
         return Role.SPLIT_WORKER
     if config.tasks or config.records or has_tables:
         return Role.SITE
+    with suppress(ConfigError):
+        if load(Policy, home.policy).accept_code:
+            return Role.SITE
     return Role.HOST
 
 

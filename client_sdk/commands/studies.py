@@ -82,12 +82,13 @@ def show(study: str, with_all: bool, with_plan: bool, home: Path, as_json: bool)
         )
     plan = [json.dumps(found.request, indent=2, ensure_ascii=False)] if with_plan else []
     data = found.to_json() | {"missing_defences": {one.name: one.text for one in list_defences_off(found)}}
-    emit(data, "\n\n".join([*_format_study(site_home, found), *plan, sent]), as_json=as_json)
+    emit(data, "\n\n".join([*_format_study(site_home, found), *_format_code(found), *plan, sent]), as_json=as_json)
 
 
 @studies.command()
 @click.argument("study")
 @click.option("--epsilon", type=float, help="The ε that the whole study may spend; by default, what it asks for.")
+@click.option("--with", "arguments", multiple=True, help="KEY=VALUE argument for the code that the study brings.")
 @click.option("--digest", help="Skip the confirmation prompt, if the study still has this digest from 'show'.")
 @click.option("--accept-exposure", is_flag=True, help="With --digest, accept the exposure that 'show' states.")
 @click.option("--accept-columns", is_flag=True, help="Accept columns that differ grossly from the model's scale.")
@@ -101,11 +102,13 @@ def approve(
     accept_columns: bool,
     home: Path,
     as_json: bool,
+    arguments: tuple[str, ...] = (),
 ) -> None:
     """Approve a study's plan, its code and a share of the budget.
 
     Shows the study, and approves exactly that version once you confirm. Approve it again to change its ε.
-    Before a run starts, this tries the task on the site's records, and fails if it finds a fault.
+    Before a run starts, this tries the task on the site's records, and fails if it finds a fault. Code that the
+    study brings runs only after you confirm. The site keeps the arguments of --with for all versions of the task.
     """
 
     def announce(step: str) -> None:
@@ -113,7 +116,9 @@ def approve(
             echo(step, err=True)
 
     announce("reading the study and computing its privacy cost")
+    from ..config import parse_parameter
     from ..connection.reviewer.data_survey import compare_again
+    from ..diagnostics.code_trial import approve_code, require_arguments
     from ..diagnostics.example_trial import require_sound_records
     from ..studies.decisions import approve_study, choose_epsilon, require_affordable
     from ..studies.display import format_decision, format_epsilon
@@ -121,35 +126,46 @@ def approve(
     reader = _open_studies(home)
     site_home, found = reader.home, _review(reader, study)
     require_affordable(found)
-    with divert_output():
+    values = dict(map(parse_parameter, arguments))
+
+    def try_task() -> None:
         compare_again(site_home, found.id, found.task)
-    if found.task:
-        announce(f"loading the task {escape(found.task)} to try its loss on this site's records")
-        with divert_output():
+        if found.task:
+            announce(f"loading the task {escape(found.task)} to try its loss on this site's records")
             require_sound_records(site_home, found)
+
+    if found.code is None:
+        with divert_output():
+            try_task()
         found = _review(reader, found.id)
+    else:
+        require_arguments(found.code, values)
     revision = None
     if digest is None:
         share = choose_epsilon(found, epsilon)
         limit = "" if share is None else f" with {format_epsilon(share, found.max_epsilon)}"
         summary, *details = _format_study(site_home, found)
+        details += _format_code(found)
         echo("\n\n".join([*details, summary]), err=True)  # a terminal shows the end, next to the question
-        question = f"Approve this study{limit}?"
+        question = f"Approve this study{' and its code' * found.has_new_code}{limit}?"
         if found.exposures:
             question = "\n".join(["", *found.exposures.values(), f"Accept that, and approve this study{limit}?"])
         click.confirm(question, abort=True, err=True)
         digest, revision = found.sha256, found.revision
         accept_exposure = bool(found.exposures)
-    decision = approve_study(
-        site_home,
-        found.id,
-        digest,
-        epsilon,
-        accept_exposure=accept_exposure,
-        accept_columns=accept_columns,
-        revision=revision,
-        reader=reader,
-    )
+    with divert_output(), approve_code(reader, found, digest, revision, values):
+        if found.code is not None:
+            try_task()
+        decision = approve_study(
+            site_home,
+            found.id,
+            digest,
+            epsilon,
+            accept_exposure=accept_exposure,
+            accept_columns=accept_columns,
+            revision=revision,
+            reader=reader,
+        )
     emit(asdict(decision), f"study {found.id}: {format_decision(decision)}", as_json=as_json)
 
 
@@ -214,6 +230,19 @@ def _format_study(home: SiteHome, study: Study) -> list[str]:
     lines += ["Decision", *format_facts(decision)]
     parts = [lines, *([title, *format_facts(facts)] for title, facts in sections.items())]
     return ["\n".join(map(escape, part)) for part in parts]
+
+
+def _format_code(study: Study) -> list[str]:
+    """Return the source that a study brings, or its changes. A prefix keeps a line from imitating others."""
+    from ..policy.code_approval import format_diff
+    from ..studies.display import describe_source
+
+    if (code := study.code) is None:
+        return []
+    title = f"Changes since the approved code {code.previous_sha256[:12]}" if code.previous_sha256 else "The source"
+    changes = code.changes if code.previous_sha256 else code.files
+    files = ["\n".join([f"+++ {one.name}", *format_diff(one.diff)]) for one in changes]
+    return [title, *files, "\n".join(map(escape, describe_source(study)))]
 
 
 def _format_share(study: Study) -> str:

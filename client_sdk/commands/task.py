@@ -206,35 +206,32 @@ def digest(entry: str, as_json: bool) -> None:
 
 def load_entry(entry: str, parameters: tuple[str, ...]) -> Task:
     """Load the task that a command line names, with the values of its ``--with`` options."""
+    from ..config import parse_parameter
     from ..tasks.entry import load_task
-    from .site import parse_parameter
 
     return load_task(entry, dict(map(parse_parameter, parameters)), Path.cwd())
 
 
 def _quote_source(entry: str, home: Path | None) -> list[str]:
-    from ...core.configuration import load
-    from ..config import SiteConfig
-    from ..storage.home import SiteHome
     from ..task_source.fitting import quote_fitting
     from ..task_source.snapshot import read_code
+    from ..task_source.versions import load_config
 
     if home is not None:
-        entry = load(SiteConfig, SiteHome(home).config).tasks[entry].entry
+        entry = load_config(home).tasks[entry].entry
     return quote_fitting(read_code(entry, home or Path.cwd()))
 
 
 def _load_checked_task(entry: str, parameters: tuple[str, ...], home: Path | None) -> Task:
-    from ...core.configuration import load
-    from ..config import SiteConfig
+    from ..config import parse_parameter
     from ..config.data_rules import use_data_rules
     from ..config.devices.visibility import avoid_missing_compiler
     from ..rounds.loading import load_tasks
     from ..storage.home import SiteHome
     from ..studies.surveys import read_site_rules
+    from ..task_source.versions import load_config
     from ..tasks.entry import load_task
     from ..tasks.placement import place_task
-    from .site import parse_parameter
 
     given = dict(map(parse_parameter, parameters))
     if home is None:
@@ -242,7 +239,7 @@ def _load_checked_task(entry: str, parameters: tuple[str, ...], home: Path | Non
         place_task(found := load_task(entry, given, Path.cwd()), "auto")
         return found
     path = SiteHome(home).config
-    config = load(SiteConfig, path)
+    config = load_config(home)
     if entry not in config.tasks:
         known = ", ".join(config.tasks) or "none"
         raise ConfigError(f"there is no task {entry!r} in {path}", hint=f"with --home, name one of its tasks: {known}")

@@ -30,6 +30,7 @@ Address = Annotated[str, AfterValidator(lambda address: _validate_address(addres
 ServerAddress = Annotated[str, AfterValidator(lambda address: _validate_address(address, get_host_and_port))]
 
 WORKER_IDLE_SECONDS = 600.0
+PROPOSED = "proposed"  # in place of the entry and the pin of a task whose code comes with studies
 
 
 class TaskEntry(Settings):
@@ -37,13 +38,13 @@ class TaskEntry(Settings):
 
     Attributes:
         entry: The task, or a function that returns it, as ``MODULE:NAME`` or
-            ``FILE.py:NAME``. Paths are relative to the site's home.
+            ``FILE.py:NAME``. Paths are relative to the site's home. With "proposed", the code comes with each study.
         parameters: Keyword arguments for the function.
         layout: Parallel layout for training a torch task on several processes or machines; "auto" lets the planner
             choose. If unset, one worker process trains.
     """
 
-    entry: Annotated[str, Field(pattern=r"^[^:]+:[A-Za-z_][A-Za-z0-9_.]*$")]
+    entry: Annotated[str, Field(pattern=rf"^([^:]+:[A-Za-z_][A-Za-z0-9_.]*|{PROPOSED})$")]
     parameters: dict[str, Any] = Field(default_factory=dict)
     layout: LayoutChoice | None = None
 
@@ -177,6 +178,16 @@ class SiteConfig(Settings):
     retired_keys: ClassVar[Mapping[str, Retired]] = dict.fromkeys(("keep_free_bytes", "worker_idle_seconds"), Retired())
 
     @property
+    def proposed_tasks(self) -> list[str]:
+        """The tasks whose code comes with studies."""
+        return [name for name, task in self.tasks.items() if task.entry == PROPOSED]
+
+    @property
+    def can_accept_code(self) -> bool:
+        """Whether the policy's ``accept_code`` applies. An attestation covers only the site's own code."""
+        return self.attestation is None and not self.split_worker
+
+    @property
     def worker_idle_seconds(self) -> float:
         """The time after which an idle worker process ends. A cluster's ranks would end with it."""
         return max(WORKER_IDLE_SECONDS, self.cluster.idle_seconds)
@@ -198,6 +209,19 @@ def validate_tasks(tasks: Mapping[str, TaskEntry]) -> None:
                     f"parameter {key!r} of task {name!r} cannot be stored in site.toml",
                     hint="use UTF-8 text, numbers, booleans, lists and tables; TOML has no null",
                 ) from None
+
+
+def parse_parameter(text: str) -> tuple[str, Any]:
+    """Parse ``KEY=VALUE``, reading the value as JSON if possible and as text otherwise."""
+    key, sign, value = text.partition("=")
+    if not sign:
+        raise ConfigError(f"--with {text!r} is not KEY=VALUE")
+    try:
+        return key, json.loads(value)
+    except ValueError:
+        return key, value
+    except RecursionError:
+        raise ConfigError(f"the value of --with {key!r} is nested too deeply") from None
 
 
 def format_site_toml(

@@ -42,10 +42,12 @@ from ..rounds.transport.transfer import download
 from ..storage.home import SiteHome
 from ..storage.run_labels import LabelStore
 from ..storage.state_store import StateStore
+from ..studies.proposed_code import use_run_code
 from ..studies.record import StudyRecord
 from ..studies.run_keys import has_run_key, require_run_key
 from ..studies.surveys import SurveyStore
 from ..studies.terms import read_terms
+from ..task_source.versions import VersionStore, load_config
 from ..tasks.entry import load_task
 from ..tasks.personal.store import PersonalStore
 from ..training.frozen_source import build_frozen
@@ -119,6 +121,7 @@ def fetch_site_model(
     which = transfer_pb2.ResultRequest(run=run, best=best, last=last)
     fetched = _write_site_model(site, which, Path(path), personal=personal, overwrite=overwrite)
     try:
+        VersionStore(site.path).note_model(fetched.sha256, fetched.run)
         warning = write_card(fetched.path, _build_card(site, fetched, personal=personal))
     except FoedusError as error:  # a damaged ledger or policy must not withhold the model
         warning = f"no model card was written: {error}"
@@ -243,7 +246,9 @@ def export_site_model(
     site, layout = SiteHome(Path(home)), ModelFile.open(fetched.path).layout
     export = partial(export_model, merge=merge, onnx=onnx, inputs=inputs, categories=categories, warn=warn)
     record = PersonalStore(site).read(fetched.run)
-    for name, entry in load(SiteConfig, site.config).tasks.items():
+    with use_run_code(site, fetched.run):
+        entries = load_config(site.path).tasks
+    for name, entry in entries.items():
         if record is None or record.task == name:
             task = load_task(entry.entry, entry.parameters, site.path)
             if task.layout().digest == layout.digest or is_head_only_form(layout, task.layout()):
@@ -329,14 +334,14 @@ async def _read_received(home: SiteHome, source: Path, folder: Path) -> Model:
             shutil.copy(source.with_name(manifest[0]), folder)
     model = ModelFile.open(copy).read()
     if model.base is not None:
-        await _complete_base(model.base, home, load(SiteConfig, home.config), get)
+        await _complete_base(model.base, home, load_config(home.path), get)
     return model
 
 
 async def _download(
     home: SiteHome, request: transfer_pb2.ResultRequest, folder: Path
 ) -> tuple[transfer_pb2.Result, Model]:
-    credentials, config = home.credentials(), load(SiteConfig, home.config)
+    credentials, config = home.credentials(), load_config(home.path)
     server, attester = home.locate(config.server, credentials), None
     if config.attestation is not None:
         attester = extensions.attestation.Attester(home, config.attestation)

@@ -30,6 +30,7 @@ from ...errors import (
     VersionMismatch,
 )
 from ...privacy.attested_code import CodeDigests
+from ...protos.features import ACCEPTS_CODE
 from ...protos.link import find_estimate
 from ...protos.locator import ServerLocator
 from ...protos.messages import (
@@ -116,6 +117,7 @@ class _Announcement:
     needs_approval: bool = False
     colluding_all_but: int | None = None
     gossips: bool = False
+    accepts_code: bool = False
 
 
 @dataclass(slots=True)
@@ -363,6 +365,8 @@ class ServerConnection:
             features |= {SPLIT_WORKER}
         elif self._announced.needs_approval:
             features |= {STUDY_APPROVAL}
+        if self._announced.accepts_code:
+            features |= {ACCEPTS_CODE}
         hello = Hello(
             __version__,
             offers,
@@ -419,7 +423,10 @@ class ServerConnection:
             gossips = policy.may_gossip and self.home.pinned_roster_key() is not None
         except ConfigError:
             return self._announced
-        return _Announcement(bool(policy.data.tables), policy.approve_studies, policy.secure.colluding_all_but, gossips)
+        accepts_code = policy.accept_code and self.attestation is None and not self.is_split_worker
+        return _Announcement(
+            bool(policy.data.tables), policy.approve_studies, policy.secure.colluding_all_but, gossips, accepts_code
+        )
 
     async def _wait_for_new_policy(self) -> None:
         """Return once a part of the policy that the Hello announced has changed."""

@@ -50,6 +50,7 @@ from ..rounds.gossip.peer import Peer
 from ..rounds.gossip.private_evaluation import has_evaluation_left
 from ..rounds.gossip.trainer import SiteTrainer
 from ..rounds.health import is_fault
+from ..rounds.isolation.proposed_tasks import find_task
 from ..rounds.isolation.site_tasks import (
     SiteTask,
     call_task,
@@ -462,11 +463,12 @@ class SiteWorker(BaseWorker):
         return task
 
     def _require_installed(self, assignment: Assignment) -> SiteTask:
-        if assignment.task not in self._tasks:
+        found = find_task(self._tasks, assignment.task, self._budgets.studies.find_latest(assignment.work.run)[0])
+        if found is None:
             raise Refused(NotFound.__name__, f"there is no task {assignment.task!r} at this site")
         # Only reviewed names apply. Whether a job fails under others would reveal the site's classes.
         store, run = LabelStore(self._home), assignment.work.run
-        task = refresh_task(self._tasks[assignment.task])
+        task = refresh_task(found)
         rules = SurveyStore(self._home).read_rules(self._budgets.policy, assignment.task)
         return replace(task, labels=store.read(run), base_state=store.read_base_state(run), rules=rules)
 

@@ -18,7 +18,6 @@ from ... import __version__
 from ...aggregators.compute.kernel_compiled import best_kernel
 from ...core import extensions
 from ...core.clock import Clock
-from ...core.configuration import load
 from ...errors import ConnectionFailed, FoedusError, PeerUntrusted
 from ...models.layout import Layout
 from ...models.modelfile import model_bytes, round_bytes
@@ -49,6 +48,7 @@ from ..rounds.transport.rpc import translate_rpc_errors
 from ..storage.home import PIN_ROSTER_KEY, Credentials, SiteHome
 from ..studies.surveys import needs_person, read_site_rules
 from ..task import Task
+from ..task_source.versions import load_config
 from ..tasks.person import TABLE_REFUSAL
 from ..tasks.placement import find_torch_task
 from ..trainer.device_checks import check_device, check_listed_gpus, check_rehearsal
@@ -62,7 +62,7 @@ WAIT_SECONDS: Final = 10.0  # timeout of each network check
 SCAN_SECONDS: Final = 10.0  # time for trying single examples of each dataset
 DAY_SECONDS: Final = 86_400.0
 MAX_SKEW_SECONDS: Final = 60.0
-NO_TASK = "warning: no task is installed, so this site does not train; to train, add [tasks.NAME] to site.toml"
+NO_TASK = "warning: no task is installed; to train, approve a study's code, or add [tasks.NAME] to site.toml"
 # A task keeps at most one model, one update and one checkpoint on disk at a time, and one frozen base.
 COPIES: Final = 3
 PROXIES: Final = (*FOLLOWED, *IGNORED)  # names of the proxy environment variables
@@ -74,7 +74,7 @@ _SERVING = b"\x08\x01"  # HealthCheckResponse { status: SERVING }
 async def examine(home: SiteHome, clock: Clock, *, reads_data: bool = True) -> list[Finding]:
     """Run the checks, continuing after a failure where possible. Tasks and tables are tried only if ``reads_data``."""
     try:
-        config = load(SiteConfig, home.config)
+        config = load_config(home.path)
     except FoedusError as error:
         return [fail_check("configuration", error)]
     findings = [Finding("configuration", True, f"site {config.name} of {config.federation}")]
@@ -341,6 +341,8 @@ def check_tables(home: SiteHome, policy: Policy) -> list[Finding]:
 
 def check_host_policy(policy: Policy) -> Finding:
     """Check that the policy of a site without a task lets it serve on a committee."""
+    if policy.accept_code:
+        return Finding("policy", True, "considers the code that studies bring")
     if check_membership(policy) is None:
         return Finding("policy", True, "allows serving on a committee")
     return Finding("policy", False, "allows neither a task nor serving on a committee", "edit policy.toml")

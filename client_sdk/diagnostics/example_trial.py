@@ -129,7 +129,7 @@ def refuse_faults(task: str, site: str, faults: dict[Scope, str]) -> ConfigError
 def require_sound_records(home: SiteHome, study: Study) -> None:
     """Raise ConfigError if a run that is about to be approved has a fault. One that has spent budget may go on."""
     plan = study.basis.terms.plan
-    if plan is None or study.spent_epsilon:
+    if plan is None or (study.spent_epsilon and not study.has_new_code):
         return
     policy = load_policy(home, keep_copies=False)
     search = FindFaults.for_plan(plan, policy.limits_of(policy.dataset_of(plan.task)).split)

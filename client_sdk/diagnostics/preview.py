@@ -71,6 +71,7 @@ from ..storage.home import SiteHome
 from ..studies.size import read_public_terms, state_run
 from ..studies.surveys import read_site_rules
 from ..task import LocalResult, TrainingJob, job_seed
+from ..task_source.versions import load_config
 from ..tasks.interchange.description import describe_task
 from ..tasks.interchange.importing import import_model
 from ..tasks.placement import join_labels, report_device
@@ -126,7 +127,7 @@ def _preview_round(
     home: Path, task: str, folder: Path, model: Path | None, plan: Path | None, num_sites: int
 ) -> dict[str, Any]:
     site_home = SiteHome(home)
-    config = load(SiteConfig, site_home.config)
+    config = load_config(home)
     require_approved(site_home, task)
     changed = list_changed_tasks(site_home)
     tasks = {name: load_site_task(home, config, name) for name in config.tasks if name not in changed}

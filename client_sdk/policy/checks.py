@@ -7,6 +7,7 @@ from dataclasses import dataclass, field, replace
 from datetime import time
 from typing import Any
 
+from ...core.extensions import TABULAR_TASK
 from ...core.parameters import to_json
 from ...core.protections import MODES
 from ...errors import BudgetExhausted, Objection, PolicyRefused, SiteVeto
@@ -15,7 +16,7 @@ from ...plan import (
     Protection,
     SplitLearning,
 )
-from ..config import quote_toml
+from ..config import PROPOSED, quote_toml
 from ..storage.home import PIN_ROSTER_KEY
 from .algorithms import find_objection
 from .schema import ANY_KEY, ANY_SITE, Policy
@@ -136,10 +137,14 @@ def list_task_objections(policy: Policy, request: WorkRequest) -> list[Objection
 def check_code(policy: Policy, task: str, code_sha256: str) -> PolicyRefusal | None:
     """Check whether a version of a task's code may run. Return None if allowed."""
     allowed = policy.tasks.get(task)
-    if allowed is None:
-        return _refuse("policy/task", f"the site's policy does not allow the task {task}", "tasks")
-    if allowed.allows(code_sha256):
+    if allowed is not None and allowed.allows(code_sha256):
         return None
+    is_proposed = allowed is None or allowed.code_sha256 == PROPOSED
+    if is_proposed and policy.accept_code and task != TABULAR_TASK:
+        reason, fix = f"the site has not approved this code for task {task}", "it decides with 'foedus site studies'"
+        return to_refusal([Objection("policy/code", reason, "accept_code", fix, "approval")])
+    if allowed is None or is_proposed:
+        return _refuse("policy/task", f"the site's policy does not allow the task {task}", "tasks")
     reason = (
         f"the code of task {task} changed since the site allowed it: its digest is {code_sha256[:12]}…, allowed is "
         f"{allowed.code_sha256[:12]}…"

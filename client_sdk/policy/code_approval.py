@@ -6,6 +6,8 @@ import difflib
 import io
 import logging
 import os
+import re
+import unicodedata
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass
@@ -14,15 +16,18 @@ from typing import Literal
 from ...core.configuration import load
 from ...core.files import lock_folder, private_folder
 from ...errors import ConfigError, StoreError
-from ..config import SiteConfig, TaskEntry
+from ..config import PROPOSED, SiteConfig, TaskEntry
 from ..storage.home import SiteHome
 from ..task_source.pin import write_pin
 from ..task_source.snapshot import SourceFile, TaskCode, read_code
 from ..task_source.store import get_copy_path, read_copy, save_copy
+from ..task_source.versions import VersionStore, load_config
 from . import ANY_CODE, Policy
 from .current import open_policy
 
 log = logging.getLogger(__name__)
+
+_BLANK = re.compile("FILLER|VARIATION SELECTOR|JOINER|INHERENT|PATTERN BLANK|NULL NOTEHEAD")  # yet "printable"
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,6 +49,17 @@ def compare_files(old: Mapping[str, SourceFile], new: Mapping[str, SourceFile]) 
             diff = "".join(line if line.endswith("\n") else f"{line}\n\\ No newline at end of file\n" for line in lines)
             changes.append(FileChange(name, "added" if before is None else "modified" if after else "removed", diff))
     return changes
+
+
+def format_diff(diff: str) -> list[str]:
+    """Return the lines of a ``FileChange``, with each invisible character replaced by its code point."""
+    lines = diff.replace("\r\n", "\n").split("\n")[:-1]
+    return ["".join(map(_reveal, line.expandtabs(4))) for line in lines] or ["(empty, or a compiled module)"]
+
+
+def _reveal(character: str) -> str:
+    is_visible = character.isascii() or not _BLANK.search(unicodedata.name(character, ""))
+    return character if character.isprintable() and is_visible else f"⟨U+{ord(character):04X}⟩"
 
 
 def _split_lines(file: SourceFile | None) -> list[str]:
@@ -90,11 +106,14 @@ def load_policy(home: SiteHome, *, keep_copies: bool = True) -> Policy:
         name: task.model_copy(update={"code_sha256": _resolve_pin(home, name, task.code_sha256, keep_copies)})
         for name, task in policy.tasks.items()
     }
+    for name, task in tasks.items():
+        if task.code_sha256 == PROPOSED and policy.accept_code:
+            tasks[name] = task.with_versions([one.sha256 for one in VersionStore(home.path).list_usable(name)])
     return policy.model_copy(update={"tasks": tasks})
 
 
 def _resolve_pin(home: SiteHome, task: str, pin: str, keep_copy: bool) -> str:
-    if pin == ANY_CODE:
+    if pin in (ANY_CODE, PROPOSED):
         return pin
     path = get_copy_path(home.path, task, pin)
     if os.path.lexists(path):
@@ -124,7 +143,7 @@ def list_changed_tasks(home: SiteHome) -> list[str]:
     changed = []
     with suppress(ConfigError):
         allowed = load_policy(home, keep_copies=False).tasks
-        for name, task in load(SiteConfig, home.config).tasks.items():
+        for name, task in load_config(home.path).tasks.items():
             with suppress(ConfigError):
                 if name in allowed and not allowed[name].allows(read_code(task.entry, home.path).sha256):
                     changed.append(name)
@@ -154,7 +173,8 @@ def review_tasks(home: SiteHome, entries: Mapping[str, TaskEntry], task: str | N
 
 def _review_task(home: SiteHome, policy: Policy, task: str, entry: str) -> Review:
     listed, code = policy.tasks.get(task), read_code(entry, home.path)
-    copy = read_copy(get_copy_path(home.path, task, listed.code_sha256)) if listed else None
+    pin = listed.code_sha256 if listed else ""
+    copy = read_copy(get_copy_path(home.path, task, code.sha256 if pin == PROPOSED else pin)) if listed else None
     allowed = copy.sha256 == code.sha256 if copy else listed is not None and listed.allows(code.sha256)
     files = {file.name: file for file in code.files.values()}
     changes = [] if allowed else compare_files(copy.files if copy else {}, files)

@@ -21,11 +21,11 @@ from ...core.inputs import read_text
 from ...core.toml_parser import parse_toml
 from ...errors import ConfigError
 from ...privacy.queries.policy import METHODS, NOISY_METHODS, PERMISSIONS
-from ..config import SiteConfig, format_toml_value
+from ..config import PROPOSED, SiteConfig, TaskEntry, format_toml_value, quote_toml, validate_tasks
 from ..storage.home import SiteHome
 from ..storage.mounts import MountRecord
-from ..task_source.pin import rewrite_policy, set_pin
-from ..task_source.store import FOLDER
+from ..task_source.pin import rewrite_policy, set_pin, write_pin
+from ..task_source.snapshot import FOLDER
 from . import ANY_CODE, Policy
 from .datasets import TABLES_DATASET, pop_stored_keys
 from .ledger.settings import NO_LIMIT, SITE_DATASET, DatasetSettings
@@ -168,6 +168,38 @@ def allow_task(home: SiteHome, task: str, code_sha256: str, dataset: str) -> Pol
             _copy_limits(document, policy, dataset, lowest, exclude={"split", "metrics"})
 
     return _edit_policy(home, edit, pin=(task, code_sha256))
+
+
+def accept_code(home: SiteHome) -> Policy:
+    """Let the site consider the code that studies bring."""
+    return _edit_policy(home, lambda document, _: document.update(accept_code=True))
+
+
+def add_proposed_task(home: SiteHome, task: str, arguments: Mapping[str, Any]) -> None:
+    """List a task whose code comes with studies in the policy and in ``site.toml``, and replace its arguments, if any.
+
+    Raises:
+        ConfigError: The site does not accept code for the task, or has to say which budget it spends.
+    """
+    policy, config = load(Policy, home.policy), load(SiteConfig, home.config)
+    if not policy.accept_code or (task in config.tasks and task not in config.proposed_tasks):
+        raise ConfigError(f"the site does not accept code for task {task}", hint="see accept_code in policy.toml")
+    validate_tasks({task: TaskEntry(entry=PROPOSED, parameters=dict(arguments))})
+    is_disjoint = policy.tasks and policy.limits_of(SITE_DATASET).split == "disjoint"
+    if task not in policy.tasks and (policy.declared_datasets or is_disjoint):
+        raise ConfigError(
+            f"the site has to say which budget task {task} spends: {', '.join(policy.list_datasets())}",
+            hint=f'add [tasks.{quote_toml(task)}] to {home.policy}, with code_sha256 = "{PROPOSED}" and its dataset',
+        )
+    if task not in policy.tasks or policy.tasks[task].code_sha256 != PROPOSED:
+        write_pin(home.policy, task, PROPOSED)
+    if arguments or task not in config.tasks:
+        document = tomlkit.parse(read_text(home.config))
+        _get_table(document, "tasks", task).update(
+            entry=PROPOSED, parameters=tomlkit.value(format_toml_value(dict(arguments)))
+        )
+        validate(SiteConfig, parse_toml(text := tomlkit.dumps(document), str(home.config)), str(home.config))
+        rewrite_policy(home.config, text)
 
 
 def move_tasks(home: SiteHome, tasks: Sequence[str], dataset: str) -> Policy:

@@ -50,7 +50,7 @@ from ...privacy.peers.records import SERVER_NAME
 from ...privacy.queries.policy import KINDS, NOISY_METHODS, ExposureLimits, Kind, MethodName, NoisyMethod, QueryPolicy
 from ...privacy.secagg.client.policy import SumPolicy
 from ...privacy.secagg.parameters.descriptor import Mode
-from ..config import quote_toml
+from ..config import PROPOSED, quote_toml
 from ..config.data_rules import EqualRows
 from .algorithms import ORDINARY
 from .datasets import TABLES_DATASET, StoredKeys, merge_limits, pop_stored_keys
@@ -200,7 +200,8 @@ class TaskPolicy(Settings):
     """Permission to run a task.
 
     Attributes:
-        code_sha256: The digest of the reviewed code, or "any". ``foedus site approve`` sets it.
+        code_sha256: The digest of the reviewed code, or "any". ``foedus site approve`` sets it. "proposed" allows the
+            versions that came with approved studies.
         dataset: A dataset with a budget of its own, for other patients than the site's. The site refuses the task if
             it finds a patient for whom another budget has paid. Queries follow the task "tabular".
             ``foedus ledger new-dataset`` sets it.
@@ -215,16 +216,24 @@ class TaskPolicy(Settings):
             if this or the task says so. ``foedus site approve --equal-rows`` sets it.
     """
 
-    code_sha256: Annotated[str, Field(pattern=r"^(any|[0-9a-f]{64})$")]
+    code_sha256: Annotated[str, Field(pattern=rf"^(any|{PROPOSED}|[0-9a-f]{{64}})$")]
     dataset: Name | None = None
     parameters: dict[str, ParameterLimits] | None = None
     protections: Protections | None = None
     split_learning: Literal["none", "activations", "activations-and-labels"] = "none"
     equal_rows: EqualRows | None = None
 
+    _versions: frozenset[str] = PrivateAttr(frozenset())  # the digests that "proposed" stands for
+
+    def with_versions(self, digests: Collection[str]) -> TaskPolicy:
+        """Return the permission of a proposed task whose approved versions have these digests."""
+        own = self.model_copy()
+        own._versions = frozenset(digests)
+        return own
+
     def allows(self, code_sha256: str) -> bool:
         """Return whether the pin covers this code."""
-        return self.code_sha256 in (ANY_CODE, code_sha256)
+        return self.code_sha256 in (ANY_CODE, code_sha256) or code_sha256 in self._versions
 
 
 class SecAggSettings(Settings):
@@ -398,6 +407,8 @@ class Policy(Settings):
         max_epsilon: The total ε of all runs and queries, or "none" for no limit. With a limit, releases without noise
             are refused, except the analyses in ``analytics.exact_methods``.
         approve_studies: Make every run and query wait until ``foedus site studies approve`` has approved it.
+        accept_code: Consider the code that a study brings, for a task that the site has not installed. Each version
+            needs a person's approval, even without ``approve_studies``. Joining without a task sets this to true.
         hours: Working hours in local time, such as "20:00-06:00" (end excluded); always if unset.
         smallest_cohort: Refuse rounds with fewer sites, where a single update is easier to infer.
         max_rounds: The maximum number of training rounds per run; unlimited if unset.
@@ -432,6 +443,7 @@ class Policy(Settings):
     datasets: dict[Name, DatasetSettings] = Field(default_factory=dict)
     max_epsilon: Budget = DEFAULT_EPSILON
     approve_studies: bool = True
+    accept_code: bool = False
     hours: str | None = None
     smallest_cohort: PositiveInt = 1
     max_rounds: PositiveInt | None = None

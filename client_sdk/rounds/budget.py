@@ -62,7 +62,8 @@ from ..trainer.review_calls import CheckPerson
 from ..trainer.task_calls import FingerprintSample, JobSettings, PlanDpSgd, RequirePerExample
 from .fingerprints import FingerprintSplit
 from .health import RESTORE, HealthCheck, report_fault
-from .isolation.site_tasks import SiteTask, call_task, get_name, retire_workers
+from .isolation.site_tasks import IsolatedTask, SiteTask, call_task, get_name, retire_workers
+from .person_check import check_same_person
 
 log = logging.getLogger(__name__)
 
@@ -166,6 +167,10 @@ class PrivacyBudgets:
 
     def check_person(self, task: SiteTask, run: str, training: LocalTraining, control: Control) -> str:
         """Return the refusal of a run's private work if its task lacks a ``person`` that it needs, or else ""."""
+        if isinstance(task, IsolatedTask) and task.is_proposed:
+            uses = self.ledger.chain.entries().list_totals(self.policy.dataset_of(task.name))
+            if refusal := check_same_person(task, training, uses, control):
+                return refusal
         return call_task(task, CheckPerson(training), control) if self.needs_person(get_name(task), run) else ""
 
     def _plan_round(self, task: SiteTask, job: TrainingJob, protection: Protection, control: Control) -> _Planned:

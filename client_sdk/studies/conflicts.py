@@ -63,7 +63,7 @@ def review_open_run(files: SiteFiles, history: History, proposal: Proposal, plan
         federation=files.federation,
         run=proposal.run,
         num_sites=proposal.num_sites,
-        code_sha256=proposal.code_sha256 or None,
+        code_sha256=None if proposal.code else proposal.code_sha256 or None,
         has_roster_key=files.home.pinned_roster_key() is not None,
         rounds_done=rounds_done,
         rounds_trained=notes.rounds_trained,

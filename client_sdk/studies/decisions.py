@@ -54,14 +54,7 @@ def approve_study(
     """
     reader = reader or StudyReader(home)
     study = reader.find(id)
-    if study.retired:
-        raise ConfigError(study.retired, hint="the researcher must submit a new study")
-    if not study.sha256:
-        raise ConfigError(f"study {study.id} cannot be approved, because the site has no readable plan for it")
-    if "approve" not in study.actions:
-        raise ConfigError(f"study {study.id} has ended ({study.outcome}), so it cannot be approved")
-    if len(sha256) < MIN_DIGEST_LENGTH or not study.sha256.startswith(sha256.lower()):
-        raise _make_changed_error(study.id, sha256)
+    require_unchanged(study, sha256)
     policy = load_policy(home, keep_copies=False)
     if study.exposures and not accept_exposure:
         raise ConfigError(
@@ -89,6 +82,20 @@ def approve_study(
         if study.needs_decision or not is_repeat:
             record.append(decision)
         return history.decisions[-1]
+
+
+def require_unchanged(study: Study, sha256: str, revision: str | None = None) -> None:
+    """Raise ``ConfigError`` unless a study can be approved, and is as it was shown."""
+    if study.retired:
+        raise ConfigError(study.retired, hint="the researcher must submit a new study")
+    if not study.sha256:
+        raise ConfigError(f"study {study.id} cannot be approved, because the site has no readable plan for it")
+    if "approve" not in study.actions:
+        raise ConfigError(f"study {study.id} has ended ({study.outcome}), so it cannot be approved")
+    if len(sha256) < MIN_DIGEST_LENGTH or not study.sha256.startswith(sha256.lower()):
+        raise _make_changed_error(study.id, sha256)
+    if revision not in (None, study.revision):
+        raise ConfigError(f"study {study.id} has had another decision since it was shown", hint="review it again")
 
 
 def choose_epsilon(study: Study, epsilon: float | None) -> float | None:

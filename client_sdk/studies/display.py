@@ -96,6 +96,7 @@ def list_facts(study: Study) -> list[tuple[str, str]]:
         *(("derived column", column) for column in study.derived_columns),
         *(("can reveal", finding) for finding in study.findings),
         ("code", code),
+        *(("code", line) for line in describe_source(study)),
         *(("unlike the code", change) for change in study.training_changes),
         ("sites", f"{study.num_sites}, according to the server" if study.num_sites else ""),
         *(("leaves the site", output) for output in study.outputs),
@@ -132,6 +133,25 @@ def describe_progress(study: Study) -> list[str]:
     if study.served_without_data or (study.served_committee and is_left_out):
         lines.append("This site has served on the study's committee without its data.")
     return list(filter(None, lines))
+
+
+def describe_source(study: Study) -> list[str]:
+    """Say what an approval of the code that a study brings allows, and what that code needs."""
+    code, lines = study.code, []
+    if code is None:
+        return []
+    if not code.is_approved:
+        lines.append(
+            "None of this code has run here. Once you approve it, it can do anything that the site's account can."
+        )
+    lines.append(f"The task is {code.entry}{f'({code.signature})' * bool(code.signature)}.")
+    if code.arguments:
+        lines.append(f"This site has given it {', '.join(code.arguments)}, in site.toml.")
+    if code.packages:
+        lines.append(f"It imports {', '.join(code.packages)}.")
+    if code.missing_packages:
+        lines.append(f"This machine lacks {', '.join(code.missing_packages)}, and foedus installs nothing.")
+    return lines
 
 
 def format_data(study: Study) -> str:

@@ -11,6 +11,8 @@ from dataclasses import asdict, dataclass, replace
 from typing import Any, Literal, TypeAlias, get_args
 
 from ...errors import Corrupt
+from ...privacy.submitters.attribution import OTHER_ROUNDS
+from ..task_source.versions import Version
 
 DisclosureKind: TypeAlias = Literal[
     "update",  # the number of examples and the training metrics accompany it
@@ -40,6 +42,7 @@ class Proposal:
         request_json: The plan or the query; empty in a stored entry of a study that had no proposal.
         tabular_json: The tabular plan that the run or query belongs to, if any.
         num_sites: The number of sites that the server expects to take part.
+        task_entry: The task's ``FILE.py:NAME`` within the code, if that has come with a study.
         dataset: The dataset that is charged; empty for a query that has none.
         submitter: Who asks; empty if unknown.
         is_verified: Whether the site has verified the submitter's signature.
@@ -71,6 +74,7 @@ class Proposal:
     num_sites: int = 0
     task: str = ""
     code_sha256: str = ""
+    task_entry: str = ""
     dataset: str = ""
     submitter: str = ""
     is_verified: bool = False
@@ -96,6 +100,16 @@ class Proposal:
     def sha256(self) -> str:
         """The digest by which an approval names this proposal."""
         return hashlib.sha256(format_entry(self)).hexdigest()
+
+    @property
+    def code(self) -> Version | None:
+        """The version of the task, if its code has come with a study."""
+        return Version(self.code_sha256, self.task_entry) if self.task_entry else None
+
+    @property
+    def is_signed(self) -> bool:
+        """Whether the site has verified everything about it, except perhaps its number of rounds."""
+        return self.is_verified or self.unverified_reason == OTHER_ROUNDS
 
     def get_attribution(self) -> dict[str, Any]:
         """Return the fields that say who asks, and why."""
@@ -198,6 +212,7 @@ _CLASSES: dict[str, type[Entry]] = {one.__name__: one for one in get_args(Entry)
 # These are left out while they are unset, so that an entry that was stored without them keeps its digest.
 _LATER_FIELDS: dict[type[Entry], tuple[str, ...]] = {
     Proposal: (
+        "task_entry",
         "first_rounds",
         "signed_at",
         "reason",

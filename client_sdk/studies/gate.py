@@ -37,7 +37,6 @@ from .intake import (
     FindCode,
     check_proposal,
     has_expired,
-    is_signed,
     place_proposal,
 )
 from .members import save_members
@@ -177,6 +176,8 @@ class StudyGate:
             if latest is None:
                 return
             if latest.code_sha256 != code_sha256:
+                if latest.code is not None:  # only its submitter replaces it, and has just done so
+                    raise _await_approval(history, f"study {history.id} has new code, and")
                 version = history.proposals[-1].version + 1
                 self._record.append(latest.revise(code_sha256=code_sha256, version=version, unix_seconds=time.time()))
             proposal = self._require_consent(history, run, policy)
@@ -675,7 +676,7 @@ def _find_signed(history: History, run: str) -> tuple[Proposal, Plan]:
     """Return a run's latest verified proposal and its plan. The server can propose other plans at any time."""
     approved = history.find_approved(run)
     for one in reversed(history.proposals):
-        is_valid = one.is_verified or (one is approved and is_signed(one))
+        is_valid = one.is_verified or (one is approved and one.is_signed)
         if one.run == run and is_valid and (plan := read_terms(one).plan) is not None:
             return one, plan
     raise _veto(Objection("study/encrypted", f"run {run} is encrypted, but the server has not sent its signed plan"))

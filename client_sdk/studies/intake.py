@@ -16,6 +16,7 @@ from ..storage.home import SiteHome
 from .cohorts import announce_cohort
 from .entries import Proposal
 from .history import Histories, History
+from .proposed_code import attach_code
 from .releases import allow_repeats, describe_repeats
 from .run_keys import store_run_key
 from .terms import find_increase, is_part_of, read_terms, trains_only_head
@@ -23,6 +24,7 @@ from .terms import find_increase, is_part_of, read_terms, trains_only_head
 FindCode = Callable[[str], str]  # returns the digest of an installed task's code
 SIGNATURE_DAYS = 30  # for which a statement can start a study at a site
 EXPIRED = f"its signature is more than {SIGNATURE_DAYS} days old"
+NEW_CODE = "its code has changed"
 
 
 def place_proposal(
@@ -37,6 +39,7 @@ def place_proposal(
     proposal = _attribute(_parse(message, policy, find_code, now), message, home, history)
     if history is not None:
         _require_visible(history, proposal)
+        proposal = attach_code(proposal, message, home, policy, histories)
         if policy.binds_studies and history.has_ended(message.run):
             return _reopen(history, proposal, policy)
         return _revise(history, proposal)
@@ -55,7 +58,7 @@ def place_proposal(
     if terms.tabular and terms.query and is_part_of(terms, terms.tabular, terms.query.min_sites):
         return replace(proposal, num_sites=terms.query.min_sites)
     alone = replace(_parse(replace(message, tabular_json=""), policy, find_code, now), **proposal.get_attribution())
-    return announce_cohort(alone, message, home, policy)
+    return announce_cohort(attach_code(alone, message, home, policy, histories), message, home, policy)
 
 
 def check_proposal(policy: Policy, proposal: Proposal | None) -> PolicyRefusal | None:
@@ -64,14 +67,9 @@ def check_proposal(policy: Policy, proposal: Proposal | None) -> PolicyRefusal |
         return check_submitter(policy, UNSIGNED)
     changed_by = tuple(proposal.changed_by.split())
     # Nobody can sign the rounds that a restored server adds, so the administrator's approval covers them.
-    is_accepted = proposal.is_verified or (policy.approve_studies and is_signed(proposal))
+    is_accepted = proposal.is_verified or (policy.approve_studies and proposal.is_signed)
     who = Attribution(proposal.submitter, is_accepted, proposal.unverified_reason, changed_by=changed_by)
     return check_submitter(policy, who)
-
-
-def is_signed(proposal: Proposal) -> bool:
-    """Return whether the site has verified everything about a proposal, except perhaps its number of rounds."""
-    return proposal.is_verified or proposal.unverified_reason == OTHER_ROUNDS
 
 
 def _attribute(proposal: Proposal, message: StudyProposal, home: SiteHome, history: History | None) -> Proposal:
@@ -79,7 +77,7 @@ def _attribute(proposal: Proposal, message: StudyProposal, home: SiteHome, histo
     settings = terms.plan or terms.query
     assert settings is not None  # noqa: S101  (``_parse`` has checked it)
     who = identify_submitter(home, message.run, message.signatures, settings, message.tabular_json)
-    is_known = history is not None and any(one.run == message.run and is_signed(one) for one in history.proposals)
+    is_known = history is not None and any(one.run == message.run and one.is_signed for one in history.proposals)
     is_valid = who.verified or who.reason == OTHER_ROUNDS
     if is_valid and not is_known and has_expired(who.changed_at, proposal.unix_seconds):
         reason = f"{EXPIRED}: submit the study again, or amend the run"
@@ -197,8 +195,10 @@ def _revise(history: History, proposal: Proposal) -> Proposal | None:
     version = history.proposals[-1].version if history.proposals else 0
     if last is None or not last.request_json:
         return replace(proposal, study=history.id, version=version + 1, tabular_json="")
-    # The first proposal has settled whether it is part of a tabular plan. ``admit_code`` notices changed code.
+    # The first proposal has settled whether it is part of a tabular plan. ``admit_code`` notices edited code.
     revised = last.revise(request_json=proposal.request_json, **proposal.get_attribution())
+    if proposal.code != last.code:
+        revised = replace(revised, code_sha256=proposal.code_sha256, task_entry=proposal.task_entry, reason=NEW_CODE)
     if revised == last.revise() and not _becomes_small_sum(last, proposal):
         return None
     if revised.is_verified and not last.is_verified and _get_subject(last) != _get_subject(proposal):
@@ -209,7 +209,7 @@ def _revise(history: History, proposal: Proposal) -> Proposal | None:
     else:
         asks_for_more = last.request_json != revised.request_json
     stated = {(one.submitter, one.purpose, one.approval_reference) for one in (last, revised)}
-    asks_for_more |= len(stated) > 1 or (last.is_verified and not revised.is_verified)
+    asks_for_more |= len(stated) > 1 or revised.code != last.code or (last.is_verified and not revised.is_verified)
     if after.plan and before.plan and after.plan.task != before.plan.task:
         revised = proposal
     if asks_for_more and not _keeps_tabular_plan(last, revised):

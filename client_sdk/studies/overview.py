@@ -59,6 +59,7 @@ from .messages import SentMessages, summarise_messages
 from .noise_forecast import forecast_noise
 from .outgoing import When
 from .privacy_unit import StudyUnit, find_charged_unit, find_study_unit
+from .proposed_code import StudyCode, describe_code
 from .record import StudyRecord
 from .remainder import describe_remainder
 from .review_notes import read_notes
@@ -133,6 +134,7 @@ class Study:
         new_sites: What an approval allows a new set of sites, if the study asks for one.
         deviation: Work that the server asked for beyond the plan, and that the policy did not forbid.
         purpose, approval_reference: As stated in the plan.
+        code: The code that it brings, while it can be approved.
         columns: The columns that it reads; empty if the task's code chooses them.
         subgroups, derived_columns: The conditions and the formulas of a query's analyses.
         findings: What an exact query can reveal about this site or a few of its records. ``review_studies`` adds them.
@@ -193,6 +195,7 @@ class Study:
     approval_reference: str = ""
     task: str = ""
     code_sha256: str = ""
+    code: StudyCode | None = None
     dataset: str = ""
     columns: tuple[str, ...] = ()
     subgroups: tuple[str, ...] = ()
@@ -235,6 +238,11 @@ class Study:
     def needs_decision(self) -> bool:
         """Whether it waits for an approval."""
         return self.state == "waiting"
+
+    @property
+    def has_new_code(self) -> bool:
+        """Whether it brings code that must not run before an approval."""
+        return self.code is not None and not self.code.is_approved
 
     @property
     def is_open(self) -> bool:
@@ -526,8 +534,14 @@ def _describe(study: Study, history: History, subject: Proposal, files: SiteFile
     least = compose_targets(training, limits.delta)
     column_check = ColumnRecord() if history.is_done else ColumnStore(files.home, study.id).read()
     refusal = None if history.is_done else check_proposal(policy, latest)
+    if latest.code is not None and (not history.is_done or history.can_resume):
+        study = replace(study, code=describe_code(files.home, latest.task, latest.code))
     objections = list(outlook.objections)
-    if consent == "approved" and not history.is_done and all(one.scope != "study" for one in objections):
+    if (
+        consent == "approved"
+        and not (history.is_done or study.has_new_code)
+        and all(one.scope != "study" for one in objections)
+    ):
         objections += find_later_objections(files, history, latest.run, least)
     status = read_server_status(files.home, latest.run)
     if history.is_done:
@@ -535,6 +549,7 @@ def _describe(study: Study, history: History, subject: Proposal, files: SiteFile
     awaits_others = bool(status.pending or status.has_more_pending) and not study.disclosures
     conditions = replace(
         conditions,
+        has_new_code=study.has_new_code,
         columns_differ=column_check.is_waiting,
         is_refused=refusal is not None or any(one.scope == "study" for one in objections),
         is_idle=bool(study.connection) or status.is_paused or awaits_others,
@@ -560,7 +575,8 @@ def _describe(study: Study, history: History, subject: Proposal, files: SiteFile
         )
         study = replace(study, remainder=remainder)
     if plan is not None and unit is not None:
-        study = replace(study, assumption=FITS_NOTHING, suspect_lines=_quote_source(files.home, history, latest))
+        suspect = study.code.suspect_lines if study.code else _quote_source(files.home, history, latest)
+        study = replace(study, assumption=FITS_NOTHING, suspect_lines=suspect)
     return replace(
         study,
         name=latest.name,

@@ -24,6 +24,7 @@ class Conditions:
     Attributes:
         needs_approval: Whether the policy asks for approvals.
         asks_consent: Whether it asks for consent to a new set of sites. That request outlasts its query.
+        has_new_code: Whether it brings code that nobody at the site has approved.
         columns_differ: Whether the site's columns need another approval.
         is_refused: Whether the site's policy, budget or data rule it out, whatever the administrator decides.
         is_idle: Whether it is known that no work can take place now, as without a connection to the server.
@@ -34,6 +35,7 @@ class Conditions:
 
     needs_approval: bool = True
     asks_consent: bool = False
+    has_new_code: bool = False
     columns_differ: bool = False
     is_refused: bool = False
     is_idle: bool = False
@@ -62,7 +64,7 @@ def find_state(history: History, conditions: Conditions) -> StudyState:
         state = consent
     elif has_ended:
         state = "done"
-    elif consent == "waiting" or conditions.asks_consent or conditions.columns_differ:
+    elif consent == "waiting" or conditions.asks_consent or conditions.columns_differ or conditions.has_new_code:
         state = "waiting"
     else:
         state = "blocked" if conditions.is_refused else "running"

@@ -275,7 +275,7 @@ def _describe_data(home: SiteHome, policy: Policy, study: Study) -> tuple[str, l
     source = short = f"Our dataset “{study.dataset}”" if study.dataset else "The records in site.toml"
     config, person = load(SiteConfig, home.config), survey.person if survey else ""
     if task := config.tasks.get(study.task):  # its parameters may hold a password
-        source += f", read by {Path(task.entry).name}"
+        source += f", read by {study.code.entry if study.code else Path(task.entry).name}"
     elif study.kind == "query" and config.records is not None:
         person = describe_person(config.records.person)
     person = person and f" {person}"

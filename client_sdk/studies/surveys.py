@@ -14,11 +14,13 @@ from ...core.class_names import Names
 from ...core.files import private_folder, write_private
 from ...errors import ConfigError
 from ...plan import Plan
+from ..config import PROPOSED
 from ..config.data_rules import DataNotes, DataRules, use_data_rules
 from ..policy import Policy
 from ..policy.current import open_policy
 from ..policy.schema import ANY_CODE
 from ..storage.home import SiteHome
+from ..task_source.versions import VersionStore
 from ..tasks.person import TASK_REFUSAL, describe_person
 from ..tasks.survey import DataSurvey
 
@@ -65,24 +67,24 @@ class SurveyStore:
     def read(self, task: str, code_sha256: str) -> DataSurvey | None:
         """Return the survey of this version of a task, if there is one."""
         with suppress(OSError, ValueError):  # it can be repeated
-            surveyed, survey = _SURVEY.validate_json(self._locate(task).read_bytes())
+            surveyed, survey = _SURVEY.validate_json(self._locate(task, code_sha256).read_bytes())
             if code_sha256 in (surveyed, ANY_CODE):
                 return survey
         return None
 
     def save(self, task: str, code_sha256: str, survey: DataSurvey) -> None:
         """Replace a task's survey."""
-        self._write(self._locate(task), _SURVEY.dump_json((code_sha256, survey)))
+        self._write(self._locate(task, code_sha256), _SURVEY.dump_json((code_sha256, survey)))
 
     def save_faults(self, task: str, code_sha256: str, faults: dict[Scope, str]) -> None:
         """Replace the result of ``FindFaults``. It has its own file, which no review replaces."""
-        self._write(self._locate(task, "faults"), _FAULTS.dump_json({code_sha256: faults}))
+        self._write(self._locate(task, code_sha256, "faults"), _FAULTS.dump_json({code_sha256: faults}))
 
     def read_faults(self, policy: Policy, task: str, code_sha256: str) -> list[str]:
         """Return the faults of this version of a task that rule out some plan."""
         scopes = list_scopes(None, policy.limits_of(policy.dataset_of(task)).split)
         with suppress(OSError, ValueError):  # the search can be repeated
-            faults = _FAULTS.validate_json(self._locate(task, "faults").read_bytes()).get(code_sha256, {})
+            faults = _FAULTS.validate_json(self._locate(task, code_sha256, "faults").read_bytes()).get(code_sha256, {})
             return [faults[scope] for scope in scopes if scope in faults]
         return []
 
@@ -95,10 +97,11 @@ class SurveyStore:
         rules = replace(rules, equal_rows=approved.equal_rows)
         if not policy.limits_of(policy.dataset_of(task)).limited:
             return rules
-        survey = self.read(task, approved.code_sha256)
-        if survey is None:
-            return rules
-        return replace(rules, assumes_copies=survey.has_likely_copies)
+        digests = [approved.code_sha256]
+        if approved.code_sha256 == PROPOSED:  # a new version must not undo what an earlier one has shown
+            digests = [version.sha256 for version in VersionStore(self.home.path).list_usable(task)]
+        surveys = filter(None, (self.read(task, sha256) for sha256 in digests))
+        return replace(rules, assumes_copies=any(survey.has_likely_copies for survey in surveys))
 
     def describe(self, policy: Policy, task: str, code_sha256: str, labels: Names = ()) -> DataNotes:
         """Return the notes on a task's data for a run with these class names."""
@@ -111,7 +114,9 @@ class SurveyStore:
         fix = f"The site refuses such a run. After a correction, run 'foedus site approve {arguments}'."
         return notes + DataNotes(questions=tuple(f"{one} {fix}" for one in self.read_faults(policy, task, code_sha256)))
 
-    def _locate(self, task: str, kind: str = "task") -> Path:
+    def _locate(self, task: str, code_sha256: str, kind: str = "task") -> Path:
+        if VersionStore(self.home.path).is_unpacked(code_sha256):  # several versions may be in use
+            return self.home.surveys / f"{kind}-{task}.{code_sha256}.json"
         return self.home.surveys / f"{kind}-{task}.json"
 
     def _write(self, path: Path, content: bytes) -> None:

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import hashlib
 import os
+import re
 import sys
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -22,6 +23,7 @@ from pathlib import Path
 
 from ...core.files import sha256_file
 from ...errors import ConfigError
+from ...privacy.submitters.source import hash_code
 from .locate import (
     Location,
     fingerprint,
@@ -34,8 +36,10 @@ from .locate import (
 )
 from .scan import scan_imports
 
+FOLDER = "approved"  # in a site's home; it holds each unpacked version in a folder that is named after its digest
 MAX_SOURCE_BYTES = 64 << 20
 OWN_PACKAGE = __name__.partition(".")[0]
+_UNPACKED = re.compile(rf"{FOLDER}/([0-9a-f]{{64}})/[^/]+")
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,6 +49,11 @@ class SourceFile:
     name: str
     sha256: str
     content: bytes | None = field(repr=False)
+
+    @staticmethod
+    def from_content(name: str, content: bytes) -> SourceFile:
+        """Return a file with its digest."""
+        return SourceFile(name, hashlib.sha256(content).hexdigest(), content)
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,14 +83,26 @@ def read_code(entry: str, base_folder: Path) -> TaskCode:
     """Read the code of ``entry``, which is ``FILE.py:NAME`` or ``MODULE:NAME``.
 
     Raises:
-        ConfigError: the source cannot be found or read.
+        ConfigError: the source cannot be found or read, or it came with a study and has been modified since.
     """
     source = entry.partition(":")[0]
     try:
+        if approved := _UNPACKED.fullmatch(source):
+            return _read_unpacked(base_folder.resolve() / source, approved[1])
         reader = _Reader(base_folder.resolve())
         return reader.read_script(source) if source.endswith(".py") else reader.read_module(source)
     except OSError as error:
         raise ConfigError(f"{error.filename} cannot be read: {error.strerror}") from None
+
+
+def _read_unpacked(script: Path, sha256: str) -> TaskCode:
+    code = _Reader(script.parent.resolve()).read_script(script.name)  # the modules in the home are not part of it
+    if code.sha256 != sha256:
+        raise ConfigError(
+            f"the code in {script.parent} differs from the approved one, or imports files from elsewhere",
+            hint="to restore its files, approve its study again",
+        )
+    return code
 
 
 class _Reader:
@@ -134,13 +155,12 @@ class _Reader:
         own = set(self._files)
         self._follow_imports()
         parents = {self._modules[name].file for name in self._modules if module.startswith(f"{name}.")}
-        imported = sorted(
+        imported = (
             (file.name, file.sha256)
             for path, file in self._files.items()
             if path not in own and not (path in parents and file.content == b"")  # an empty __init__.py has no code
         )
-        text = "".join(f"\0{name}\0{sha256}" for name, sha256 in imported)
-        digest = _hash(os.fsencode(f"foedus/task-code\0{entry_sha256}{text}")) if imported else entry_sha256
+        digest = hash_code(entry_sha256, imported)
         folders = dict.fromkeys([*([] if self._installed else [self._root]), self._home, *self._added])
         return TaskCode(module, self._script, self._files, self._modules, tuple(folders), digest, self._runs_files)
 
@@ -233,8 +253,7 @@ class _Reader:
             return
         if path.stat().st_size > MAX_SOURCE_BYTES:
             raise ConfigError(f"{path} is larger than {MAX_SOURCE_BYTES} bytes", hint="keep data in separate files")
-        content = path.read_bytes()
-        self._files[path] = SourceFile(name, _hash(content), content)
+        self._files[path] = SourceFile.from_content(name, path.read_bytes())
 
     def _hash_package(self, package: Path) -> str:
         contents = {path.relative_to(package).as_posix(): file.content or b"" for path, file in self._files.items()}
@@ -242,10 +261,6 @@ class _Reader:
         for name, content in sorted(contents.items()):
             digest.update(os.fsencode(f"{name}\0{len(content)}\0") + content)
         return digest.hexdigest()
-
-
-def _hash(content: bytes) -> str:
-    return hashlib.sha256(content).hexdigest()
 
 
 @lru_cache(maxsize=256)

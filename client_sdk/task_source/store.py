@@ -8,9 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from ...core.files import private_folder, write_private
-from .snapshot import SourceFile, TaskCode
-
-FOLDER = "approved"
+from .snapshot import FOLDER, SourceFile, TaskCode
 
 
 @dataclass(frozen=True, slots=True)

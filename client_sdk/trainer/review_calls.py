@@ -14,7 +14,7 @@ from ..tasks.duration import estimate_seconds
 from ..tasks.interchange.description import describe_task
 from ..tasks.interchange.modules import find_torch_task
 from ..tasks.layer_report import report_layers, report_size
-from ..tasks.person import find_refusal
+from ..tasks.person import describe_person, find_refusal, get_person
 from ..tasks.survey import DataSurvey, survey_task
 from ..training.algorithm.structure import read_structure
 from ..training.class_numbering import TaskClasses, read_classes
@@ -40,6 +40,18 @@ class CheckPerson(Call[str]):
     def perform(self, task: Task, _control: Control) -> str:
         with use_parameters(self.training.parameters):  # they may select the table
             return find_refusal(task)
+
+
+@dataclass(frozen=True, slots=True)
+class NamePerson(Call[str]):
+    """Return the result of ``describe_person``, or "" if the task does not group its records by person."""
+
+    training: LocalTraining
+
+    def perform(self, task: Task, _control: Control) -> str:
+        with use_parameters(self.training.parameters):
+            person = get_person(task)
+        return "" if person is None or person is False else describe_person(person)
 
 
 @dataclass(frozen=True, slots=True)

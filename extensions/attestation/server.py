@@ -16,6 +16,7 @@ from ...core.clock import Clock
 from ...errors import AttestationFailed, AttestationRequired
 from ...privacy.attested_code import CodeDigests
 from ...protos.bounds import printable
+from ...protos.features import ACCEPTS_CODE
 from ...protos.messages import Hello
 from ...server.config import AttestationSettings
 from ...server.monitoring.events import EventFeed
@@ -128,6 +129,8 @@ class AttestationGate:
     def check_offers(self, site: str, token: str, hello: Hello) -> None:
         """Raise AttestationFailed if an admitted session offers a task that its quote does not cover."""
         with self._recording_refusal(site):
+            if self.applies_to(site) and ACCEPTS_CODE in hello.features:
+                raise AttestationFailed("the site accepts the code of studies, which it cannot attest")
             for offer in hello.tasks if self.applies_to(site) else ():
                 if self._grants[site][token].code.tasks.get(offer.name) != offer.code_sha256:
                     raise AttestationFailed(f"the site offers code for task {offer.name} that it has not attested")

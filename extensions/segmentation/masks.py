@@ -19,14 +19,14 @@ from scipy import ndimage
 from scipy.spatial import KDTree
 from torch import nn
 
-from ...client_sdk.config import SiteConfig
 from ...client_sdk.config.data_rules import InvalidRecords
 from ...client_sdk.rounds.loading import load_tasks
 from ...client_sdk.storage.home import SiteHome
+from ...client_sdk.studies.proposed_code import use_run_code
+from ...client_sdk.task_source.versions import VersionStore, load_config
 from ...client_sdk.tasks.entry import load_task
 from ...client_sdk.tasks.interchange.importing import import_model
 from ...client_sdk.training.frozen_source import with_own_base
-from ...core.configuration import load
 from ...core.files import storage_errors
 from ...core.overwrite import check_output, write_output
 from ...core.spreadsheet import format_csv
@@ -58,7 +58,8 @@ def write_masks(
     Raises:
         ConfigError: The task, the model or a scan does not suit, or an output exists.
     """
-    task = _load_task(entry, home)
+    with use_run_code(SiteHome(home), VersionStore(home).find_run(model)):
+        task = _load_task(entry, home)
     pipeline, weights = task.pipeline, with_own_base(import_model(model, task), task)
     if weights.layout.labels not in ((), pipeline.labels):
         raise ConfigError(f"{model} segments {list(weights.layout.labels)}, but the task {list(pipeline.labels)}")
@@ -93,7 +94,7 @@ def _load_task(entry: str, home: Path) -> SegmentationTask:
         task = load_task(entry, {}, Path.cwd())
     else:
         hint = "pass a site's --home, with --task NAME if it has several tasks, or pass --task FILE.py:NAME"
-        config = load(SiteConfig, SiteHome(home).config) if SiteHome(home).config.exists() else None
+        config = load_config(home) if SiteHome(home).config.exists() else None
         names = [name for name in config.tasks if entry in ("", name)] if config else []
         if config is None or len(names) != 1:
             raise ConfigError(f"{len(names)} tasks in {home} match, expected one", hint=hint)

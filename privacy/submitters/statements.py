@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Annotated, Final, Literal
 
@@ -12,11 +12,13 @@ from pydantic import Field, PositiveInt
 from ...core.configuration import Settings, validate_json
 from ...errors import ConfigError, ProtocolError, SecureSumFailed
 from ...plan import ApprovalReference, Name, Purpose
+from ...protos.bounds import MAX_SIGNATURES_BYTES
 from ..pki.certificates import is_signature, sign_message
 from ..secagg.crypto.encoding import Reader, encode_list, encode_uint
 from .sealed_keys import SealedKey
+from .source import TaskSource
 
-MAX_BUNDLE_BYTES: Final = 512 << 10
+MAX_BUNDLE_BYTES: Final = MAX_SIGNATURES_BYTES
 _LABEL: Final = b"foedus/submitters/v1/statement\0"  # no TLS handshake or certificate request starts like this
 _LENGTH_BYTES: Final = 4
 
@@ -68,6 +70,7 @@ class Statement(Settings):
         previous: For an extension or amendment, the digest of the study's preceding statement.
         tabular_sha256: Digest of the tabular plan of which the run or query is a part, if there is one.
         sealed_key: The key of a homomorphic run, for its sites or for those that an amendment adds.
+        source: The code of the run's task. An amendment's replaces the earlier one.
     """
 
     federation: Name
@@ -78,6 +81,7 @@ class Statement(Settings):
     previous: str = ""
     tabular_sha256: str = ""
     sealed_key: SealedKey | None = None
+    source: TaskSource | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -123,6 +127,11 @@ def sign_statement(statement: Statement, key_pem: bytes) -> SignedStatement:
     """Sign a statement with an operator's private key."""
     payload = statement.model_dump_json().encode()
     return SignedStatement(statement, payload, *sign_message(key_pem, _LABEL + payload))
+
+
+def list_sources(chain: Iterable[SignedStatement]) -> list[TaskSource]:
+    """Return the versions of the code that a run's statements bring, oldest first."""
+    return [signed.statement.source for signed in chain if signed.statement.source is not None]
 
 
 def hash_tabular(tabular_json: str) -> str:

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterable
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
 import click
 
 from ...core.output import echo, emit, escape, force_option, format_time, json_option, print_warning, skip_option, table
-from ...errors import RunStateError
+from ...errors import ConfigError, RunStateError
 from ...server.api.results import Notice, RunReview, RunSummary, describe_notices
 from ...server.api.trackers import Tracker
 from ...server.commands.server import open_client, operator_option
@@ -21,6 +22,7 @@ from .run_summary import format_summary
 from .run_watch import follow, tracker_options
 
 if TYPE_CHECKING:
+    from ...privacy.submitters.source import TaskSource
     from ...server.api.client import ModelFactory
 
 _watch_option = click.option("--watch", "watching", is_flag=True, help="Follow the run until it ends.")
@@ -44,6 +46,7 @@ def run() -> None:
     foedus run fetch study
     foedus run evaluate study --site dora --watch
     foedus run export study --csv metrics.csv
+    foedus run amend study --task task.py:make_task
     foedus run amend study --remove-site dora
     foedus run extend study --rounds 10 --watch
     """
@@ -51,7 +54,7 @@ def run() -> None:
 
 @run.command()
 @click.argument("plan", type=click.Path(path_type=Path, dir_okay=False))
-@click.option("--task", metavar="FILE.py:NAME", help="Build the initial model from this task, with the plan's seed.")
+@click.option("--task", metavar="FILE.py:NAME", help="Send this task's code, and build the initial model from it.")
 @click.option("--with", "parameters", multiple=True, help="KEY=VALUE argument for the task's factory function.")
 @click.option("--model", type=click.Path(path_type=Path), help="Initial model. Overrides model in the plan.")
 @skip_option
@@ -83,7 +86,8 @@ def submit(
 ) -> None:
     """Validate PLAN, upload its initial model and start the run.
 
-    --task builds the model on this machine, as 'foedus task init' does. The task's code is not uploaded.
+    --task signs the task's file and the local modules that it imports, and sends them for each site to approve. Without
+    --model, it also builds the model on this machine, as 'foedus task init' does.
 
     --model takes a file from 'foedus task init' or 'foedus run fetch', or a checkpoint: another safetensors file, a
     save_pretrained folder or a peft adapter folder. The connected sites say how a checkpoint maps to their task.
@@ -99,8 +103,19 @@ def submit(
             open_client(operator).review(plan, source, skip=skip, wait_seconds=wait, warn=print_warning), as_json
         )
         return
+    try:
+        code = _pack_code(task)
+    except ConfigError as error:
+        code = None
+        print_warning(f"the code is not sent, so each site must install it: {error}; {error.hint}".rstrip("; "))
     created = open_client(operator).submit(
-        plan, source, skip=skip, wait_seconds=wait, warn=print_warning, note=lambda line: echo(escape(line), err=True)
+        plan,
+        source,
+        skip=skip,
+        wait_seconds=wait,
+        warn=print_warning,
+        note=lambda line: echo(escape(line), err=True),
+        source=code,
     )
     del source  # a task may hold a large model, and watching can take days
     if not watching:
@@ -266,6 +281,7 @@ def stop(id: str, yes: bool, operator: Path, as_json: bool) -> None:
 
 @run.command()
 @click.argument("id")
+@click.option("--task", metavar="FILE.py:NAME", help="Send new code for the task, which each site must approve.")
 @click.option("--add-site", "added", multiple=True, metavar="NAME", help="Add a site. Can be repeated.")
 @click.option("--remove-site", "removed", multiple=True, metavar="NAME", help="Remove a site. Can be repeated.")
 @click.option("--quorum", type=click.IntRange(min=1), help="Fewest updates with which a round may finish.")
@@ -285,18 +301,23 @@ def amend(
     watching: bool,
     operator: Path,
     as_json: bool,
+    task: str | None = None,
     **limits: Any,
 ) -> None:
-    """Change the sites, the quorum or the time limits of a run.
+    """Change the code, the sites, the quorum or the time limits of a run.
 
-    The run keeps its model, optimizer state and privacy account. The options set the keys of the plan's [cohort] table.
-    Sizes such as cohort.minimum are lowered to fit the sites that remain. A paused or failed run still needs 'resume'.
+    The run keeps its model, optimizer state and privacy account. New code must keep the model's tensors. The other
+    options set the keys of the plan's [cohort] table. Sizes such as cohort.minimum are lowered to fit the sites that
+    remain. A paused run still needs 'resume', and so does a failed one unless it gets new code.
     """
-    if not (added or removed or quorum) and all(value is None for value in limits.values()):
+    if not (added or removed or quorum or task) and all(value is None for value in limits.values()):
         raise click.UsageError("pass at least one change, such as --remove-site NAME or --quorum N")
-    amended = open_client(operator).amend(
-        id, add_sites=added, remove_sites=removed, quorum=quorum, warn=lambda _: None, **limits
+    client, source = open_client(operator), _pack_code(task)
+    amended = client.amend(
+        id, add_sites=added, remove_sites=removed, quorum=quorum, source=source, warn=lambda _: None, **limits
     )
+    if source is not None and amended.state == "failed":
+        amended = replace(amended, state=client.resume(amended).state)
     stands = amended.state in ("paused", "failed")
     if watching and not stands:
         follow(operator, amended.id, as_json)
@@ -410,14 +431,26 @@ def _select_model(
         if parameters:
             raise click.UsageError("--with needs --task")
         return model
-    if model is not None or skip:
-        raise click.UsageError("--task builds a new model; to start from a file, pass --model without --task")
+    if model is not None:
+        return model
+    if skip:
+        raise click.UsageError("--skip needs --model")
     named = read_toml(plan.expanduser()).get("model")
     if named and (plan.parent / str(named)).exists():  # it may hold pretrained weights that the task does not load
-        raise click.UsageError(f"{plan} already names the model {named!r}: omit --task, or remove model from the plan")
-    load_task = click.get_current_context().obj  # set by foedus.cli
-    task: ModelFactory = load_task(entry, parameters)
+        raise click.UsageError(
+            f"{plan} already names the model {named!r}: pass it as --model, or remove it from the plan"
+        )
+    task: ModelFactory = click.get_current_context().obj.load(entry, parameters)  # set by foedus.cli
     return task
+
+
+def _pack_code(entry: str | None) -> TaskSource | None:
+    """Read the source of a task, if one is named, and say which files will leave this machine."""
+    if entry is None:
+        return None
+    source: TaskSource = click.get_current_context().obj.pack(entry)
+    echo(f"sending the code {source.sha256[:12]}: {', '.join(source.files)}", err=True)
+    return source
 
 
 def _require_run_to_watch(dry_run: bool, watching: bool) -> None:

@@ -25,6 +25,7 @@ from ...plan import Plan, has_default_epsilon
 from ...planning.defences import require_stated_epsilon
 from ...planning.ported_training import adopt_best_metric, describe_ported
 from ...privacy.queries.policy import fit_quantiles
+from ...privacy.submitters.source import TaskSource
 from ...privacy.submitters.statements import AmendRequest, ExtendRequest
 from ...protos.v1 import operations_pb2
 from ..monitoring.approvals import HOW_TO_APPROVE, awaits_approval
@@ -68,7 +69,7 @@ RETRY_SECONDS = 1.0  # between attempts to reconnect
 
 @runtime_checkable
 class ModelFactory(Protocol):
-    """The part of a task that a submission needs. The task's code is never uploaded."""
+    """The part of a task that a submission needs to build the initial model."""
 
     @property
     def name(self) -> str:
@@ -131,6 +132,7 @@ class Client:
         wait_seconds: float = CONNECT_SECONDS,
         warn: Callable[[str], None] = log.warning,
         note: Callable[[str], None] = log.info,
+        source: TaskSource | None = None,
     ) -> Run:
         """Upload a plan and its initial model, and return the new run without waiting for it.
 
@@ -147,6 +149,7 @@ class Client:
             warn: Receives a line about each group of a checkpoint's tensors that is new or unused, and about
                 unusable columns.
             note: Receives a line about each query of a tabular plan, and its total ε.
+            source: The task's code, from ``foedus.pack_source``, which the sites are asked to approve.
 
         Raises:
             ConfigError: The plan or the model is invalid, there is no model, the plan has DP-SGD and the task
@@ -172,7 +175,9 @@ class Client:
             checked, path = _load_submission(cast(PlanSource, plan), model, Path(scratch))
             self._require_stated_epsilon(checked, model)
             created = self.call(
-                lambda stub: operator.submit(stub, checked, path, skip=skip, wait_seconds=wait_seconds, warn=warn)
+                lambda stub: operator.submit(
+                    stub, checked, path, skip=skip, wait_seconds=wait_seconds, warn=warn, source=source
+                )
             )
         return read_run(created)
 
@@ -455,9 +460,10 @@ class Client:
         straggler_factor: float | None = None,
         reconnect_seconds: float | None = None,
         patience_seconds: float | None = None,
+        source: TaskSource | None = None,
         warn: Callable[[str], None] = log.warning,
     ) -> AmendedRun:
-        """Change the sites, the quorum or the time limits of a run, and keep its state and privacy account.
+        """Change the code, the sites, the quorum or the time limits of a run, and keep its state and privacy account.
 
         Sizes such as ``cohort.minimum`` are lowered to fit the sites that remain. A paused or failed run still needs
         ``resume``.
@@ -472,6 +478,7 @@ class Client:
             straggler_factor: A new ``cohort.straggler_factor``.
             reconnect_seconds: A new ``cohort.reconnect_seconds``.
             patience_seconds: A new ``cohort.patience_seconds``. ``math.inf`` unsets it.
+            source: New code for the task, from ``foedus.pack_source``. The model's tensors must stay the same.
             warn: Receives the description of an amendment that weakens privacy or may stall the run.
 
         Raises:
@@ -500,7 +507,7 @@ class Client:
             if signer := find_signer(stub):
                 finite = {key: value if math.isfinite(value) else None for key, value in request.limits.items()}
                 change = AmendRequest(add_sites=added, remove_sites=removed, quorum=quorum, limits=finite)
-                request.signature = await signer.sign_change(id, change)
+                request.signature = await signer.sign_change(id, change, source)
             return await stub.AmendRun(request)
 
         amended = self.call(send)

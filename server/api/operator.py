@@ -21,6 +21,7 @@ from ...errors import (
 )
 from ...plan import Plan
 from ...privacy.pki.certificates import new_request, renew_at
+from ...privacy.submitters.source import TaskSource
 from ...protos.invitation import Invitation
 from ...protos.locator import ServerLocator
 from ...protos.status import from_rpc_error
@@ -127,6 +128,7 @@ async def submit(
     wait_seconds: float = CONNECT_SECONDS,
     warn: Callable[[str], None] = log.warning,
     tabular_json: str = "",
+    source: TaskSource | None = None,
 ) -> RunDetails:
     """Upload a plan and its initial model, and return the new run.
 
@@ -139,6 +141,7 @@ async def submit(
         wait_seconds: Longest wait for the sites to connect, if ``model`` is a checkpoint.
         warn: Receives a line about each group of tensors that is new or unused. By default it is logged.
         tabular_json: The tabular plan from which ``plan`` was derived, if any.
+        source: The task's code, which is signed with the plan.
 
     Raises:
         ConfigError: The model is invalid, or too few sites describe the task.
@@ -152,7 +155,7 @@ async def submit(
         )
         # Only now, so that a mistake in a file is found without a server.
         await require_same_version(stub, model_bytes=path.stat().st_size)
-        return await upload_submission(stub, plan, path, tabular_json=tabular_json)
+        return await upload_submission(stub, plan, path, tabular_json=tabular_json, source=source)
 
 
 async def show(stub: OperationsStub, run: str, *, compared_only: bool = False) -> Run:

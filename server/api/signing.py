@@ -17,6 +17,7 @@ from ...plan import Plan
 from ...privacy.pki.certificates import read_identity
 from ...privacy.submitters.key_store import KeyStore
 from ...privacy.submitters.sealed_keys import SealedKey
+from ...privacy.submitters.source import TaskSource
 from ...privacy.submitters.statements import (
     AmendRequest,
     ExtendRequest,
@@ -38,7 +39,14 @@ class Signer:
     def __init__(self, home: OperatorHome, stub: OperationsStub) -> None:
         self._home, self._stub = home, stub
 
-    async def sign_run(self, plan_json: str, stated: Collection[str], layout: Layout, tabular_json: str = "") -> bytes:
+    async def sign_run(
+        self,
+        plan_json: str,
+        stated: Collection[str],
+        layout: Layout,
+        tabular_json: str = "",
+        source: TaskSource | None = None,
+    ) -> bytes:
         """Sign a plan in the form that the server will store.
 
         The plan is fitted here, because signing the server's result would let the server choose the settings.
@@ -57,7 +65,9 @@ class Signer:
         sealed_key = None
         if plan is not None and plan.mode.hides_model:
             sealed_key = await extensions.homomorphic.create_run_key(self._home, self._stub, study, plan.cohort)
-        return self._sign(RunRequest(plan_json=plan_json), study, tabular_json=tabular_json, sealed_key=sealed_key)
+        return self._sign(
+            RunRequest(plan_json=plan_json), study, tabular_json=tabular_json, sealed_key=sealed_key, source=source
+        )
 
     def sign_query(self, query: extensions.analytics.Query, tabular_json: str = "") -> bytes:
         """Sign a query with its purpose."""
@@ -66,7 +76,9 @@ class Signer:
         )
         return self._sign(request, tabular_json=tabular_json)
 
-    async def sign_change(self, run: str, request: AmendRequest | ExtendRequest) -> bytes:
+    async def sign_change(
+        self, run: str, request: AmendRequest | ExtendRequest, source: TaskSource | None = None
+    ) -> bytes:
         """Sign a change of the run whose id starts with ``run``. Return empty bytes if the run is unsigned."""
         shown = await self._stub.ShowRun(operations_pb2.RunRequest(run=run))
         if not shown.statement_sha256 or not shown.id.startswith(run):
@@ -75,7 +87,7 @@ class Signer:
         added = request.add_sites if isinstance(request, AmendRequest) else ()
         if added and (mode := MODES.get(shown.plan["protection"])) and mode.hides_model:
             sealed_key = await extensions.homomorphic.share_run_key(self._home, self._stub, shown.id, added)
-        return self._sign(request, shown.id, previous=shown.statement_sha256, sealed_key=sealed_key)
+        return self._sign(request, shown.id, previous=shown.statement_sha256, sealed_key=sealed_key, source=source)
 
     def _sign(
         self,
@@ -85,6 +97,7 @@ class Signer:
         previous: str = "",
         tabular_json: str = "",
         sealed_key: SealedKey | None = None,
+        source: TaskSource | None = None,
     ) -> bytes:
         identity = read_identity(self._home.read_certificate())
         statement = Statement(
@@ -96,6 +109,7 @@ class Signer:
             previous=previous,
             tabular_sha256=hash_tabular(tabular_json),
             sealed_key=sealed_key,
+            source=source,
         )
         return sign_statement(statement, self._home.read_key()).to_bytes()
 

@@ -18,6 +18,7 @@ from ...models.layout import Layout
 from ...models.modelfile import ModelFile, write_with_labels
 from ...plan import Plan, drop_derived_limits
 from ...planning.effects import list_stated_keys
+from ...privacy.submitters.source import TaskSource
 from ...protos.link import find_estimate
 from ...protos.status import from_rpc_error
 from ...protos.striping import open_upload
@@ -43,22 +44,26 @@ def serialise_plan(plan: Plan) -> tuple[str, list[str]]:
     return plan.model_dump_json(exclude={"model"}), stated
 
 
-async def upload_submission(stub: OperationsStub, plan: Plan, model: Path, *, tabular_json: str = "") -> RunDetails:
+async def upload_submission(
+    stub: OperationsStub, plan: Plan, model: Path, *, tabular_json: str = "", source: TaskSource | None = None
+) -> RunDetails:
     """Submit a plan with the model file ``model``, and return the new run."""
     file = await asyncio.to_thread(ModelFile.open, model)
     if not file.layout.labels and not file.layout.base_state:
-        return await _upload(stub, plan, model, file.layout, tabular_json)
+        return await _upload(stub, plan, model, file.layout, tabular_json, source)
     with tempfile.TemporaryDirectory(prefix="foedus-") as scratch:
         plain = await asyncio.to_thread(write_with_labels, file, (), Path(scratch, "initial.safetensors"))
-        return await _upload(stub, plan, plain, file.layout, tabular_json)
+        return await _upload(stub, plan, plain, file.layout, tabular_json, source)
 
 
-async def _upload(stub: OperationsStub, plan: Plan, model: Path, layout: Layout, tabular_json: str) -> RunDetails:
+async def _upload(
+    stub: OperationsStub, plan: Plan, model: Path, layout: Layout, tabular_json: str, source: TaskSource | None
+) -> RunDetails:
     size = model.stat().st_size
     sha256 = await asyncio.to_thread(sha256_file, model)
     plan_json, stated = serialise_plan(plan)
     signer = find_signer(stub)
-    signature = await signer.sign_run(plan_json, stated, layout, tabular_json) if signer else b""
+    signature = await signer.sign_run(plan_json, stated, layout, tabular_json, source) if signer else b""
     header = operations_pb2.SubmitMessage(
         header=operations_pb2.SubmitHeader(
             plan_json=plan_json,

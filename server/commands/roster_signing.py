@@ -48,7 +48,7 @@ class ReportedSite:
 
     Attributes:
         public_key: Empty if the site has no signing key.
-        is_host: The site is connected and offers no task.
+        is_host: The site is connected and offers no data.
         role: The role in which it last connected. It is ``SITE`` for one that has never connected.
         key_sha256: The digest of its TLS key.
     """
@@ -378,7 +378,7 @@ def parse_claims(federation: str, sites: Iterable[MemberDetails]) -> list[Report
             raise ProtocolError(
                 f"the server lists {name} with an invalid key ({len(key)} bytes) or state ({site.state!r:.40})"
             )
-        is_host = site.connected and not site.tasks
+        is_host = site.connected and site.without_data
         state = MemberState(site.state)
         claims.append(ReportedSite(name, key, state, is_host, _read_role(site), site.connected, site.key_sha256))
     return sorted(claims, key=lambda claim: claim.name)

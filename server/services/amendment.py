@@ -7,8 +7,11 @@ from collections.abc import Mapping
 from dataclasses import replace
 
 from ...core.notice import Notice
+from ...core.site_names import format_sites
 from ...errors import ConfigError, RunStateError
 from ...planning.amendment import NOTICE_PREFIX, AmendedPlan, Amendment, amend_plan
+from ...privacy.submitters.statements import SignedStatement, list_sources
+from ...protos.features import ACCEPTS_CODE
 from ...protos.messages import Outcome, Phase, Release, Work
 from ..coordinators.amended_round import RoundEffect, find_effect
 from ..federation import Federation
@@ -43,8 +46,6 @@ async def amend_run(
         layout = fed.layout(run.initial_sha256)
     num_sites = _count_sites(fed, run, amendment)
     amended = await asyncio.to_thread(amend_plan, run.plan, amendment, num_sites, layout)
-    if not (amended.changes or amendment.add_sites or amendment.remove_sites):
-        raise ConfigError(f"the amendment changes nothing in run {run.id}", hint="see 'foedus run amend --help'")
     # No await from here on, so that the round cannot advance before the run's task is replaced.
     checked, run = run, fed.runs.find_listed(run.id)
     _require_amendable(run)
@@ -52,6 +53,9 @@ async def amend_run(
         raise RunStateError(f"another request has changed run {run.id}", hint="repeat the amendment")
     _require_model_stays(fed, run, amendment)
     signed = read_signature(fed, signature, "amend", run)
+    amended = _add_code(fed, run, amended, signed)
+    if not (amended.changes or amended.code_sha256 or amendment.add_sites or amendment.remove_sites):
+        raise ConfigError(f"the amendment changes nothing in run {run.id}", hint="see 'foedus run amend --help'")
     if unverified := explain_unverified(fed, replace(run, plan=amended.plan), signed):
         amended = replace(amended, warnings=(*amended.warnings, unverified))
     effect = find_effect(fed, run, amended.plan, amendment.remove_sites)
@@ -76,6 +80,28 @@ async def amend_run(
         fed.sessions.send(site, Release(work, Outcome.CANCELLED, REMOVED_REASON))
     announce_amendment(fed, run.id)
     return run, notice
+
+
+def _add_code(fed: Federation, run: Run, amended: AmendedPlan, signed: SignedStatement | None) -> AmendedPlan:
+    """Return the result with the digest of the new code that a statement brings, if any."""
+    source, chain = signed.statement.source if signed else None, fed.signatures.chain(run.id)
+    if signed is None or source is None or [source] == list_sources(chain)[-1:]:
+        return amended
+    submitters = fed.rosters.latest_submitters()
+    for one in (*chain, signed):
+        name = one.statement.submitter
+        if submitters is None or submitters.keys.get(name) != one.key_sha256:
+            raise ConfigError(
+                f"the sites would ignore this code, because the roster does not list the key of {name}",
+                hint=f"the federation administrator runs 'foedus roster sign --submitter {name}'",
+            )
+    sessions = filter(None, map(fed.sessions.get, fed.available(run.plan.task)))
+    own = [one.site for one in sessions if run.plan.cohort.admits(one.site) and ACCEPTS_CODE not in one.hello.features]
+    warnings = [f"The code stays as it is at {format_sites(own)}, where the site installs it."] if own else []
+    note = "A site does no further work until it has approved this code. The finished rounds are kept."
+    return replace(
+        amended, code_sha256=source.sha256, notes=(*amended.notes, note), warnings=(*amended.warnings, *warnings)
+    )
 
 
 def _require_amendable(run: Run) -> None:
@@ -169,6 +195,7 @@ def _describe_amendment(
     actions = [f"added {', '.join(amendment.add_sites)}"] if amendment.add_sites else []
     actions += [f"removed {', '.join(amendment.remove_sites)}"] if amendment.remove_sites else []
     actions += [f"changed {key} from {_format(old)} to {_format(new)}" for key, (old, new) in amended.changes.items()]
+    actions += [f"replaced the task's code with {amended.code_sha256[:12]}"] if amended.code_sha256 else []
     when = f"in round {last.number}" if last else "before its first round"
     sentences = [f"Operator {operator!r} amended the run {when}: {'; '.join(actions)}."]
     if last is not None and effect.kept:

@@ -20,8 +20,9 @@ from ...errors import (
     ProtocolError,
     StaleRound,
 )
+from ...privacy.submitters.members import Role
 from ...protos.bounds import MAX_INLINE_BYTES, printable
-from ...protos.features import describe_missing_features
+from ...protos.features import ACCEPTS_CODE, describe_missing_features
 from ...protos.messages import (
     Assignment,
     Hello,
@@ -65,7 +66,7 @@ class SessionService(session_pb2_grpc.SessionServicer):
     ) -> AsyncIterator[session_pb2.ServerMessage]:
         """Open a site's session, and exchange messages until it closes or the site's certificate expires."""
         fed, who = self._fed, caller.get()
-        hello = await _receive_hello(fed, who.name, request_iterator)
+        hello = _apply_role(fed, who.name, await _receive_hello(fed, who.name, request_iterator))
         await refuse_copy(fed, who.name, who.origin)
         fed.registry.authorise(who.identity, who.key_sha256)  # a suspension before Hello had no session to close
         if fed.attestation is not None:
@@ -137,6 +138,17 @@ class SessionService(session_pb2_grpc.SessionServicer):
         # The sums of an analysis follow each other faster than the rate limit allows.
         if work is not None and was_awaited and not secagg.is_awaited(site, work):
             self._access.grant(who, 1)
+
+
+def _apply_role(fed: Federation, site: str, hello: Hello) -> Hello:
+    """Count a member that accepts code as a site with data, unless the roster lists it as a host."""
+    if ACCEPTS_CODE not in hello.features:
+        return hello
+    roster = fed.rosters.latest()
+    listed = fed.rosters.members(roster.version) if roster else None
+    if listed is not None and any((one.name, one.role) == (site, Role.HOST) for one in listed.members):
+        return replace(hello, features=hello.features - {ACCEPTS_CODE})
+    return replace(hello, without_data=False)
 
 
 async def _receive_hello(fed: Federation, site: str, requests: AsyncIterator[session_pb2.SiteMessage]) -> Hello:

@@ -9,6 +9,7 @@ from typing import Any
 from ...algorithms.scaling.comparison import warn_of_mismatch
 from ...core.notice import Notice
 from ...errors import PolicyRefused
+from ...privacy.submitters.statements import list_sources
 from ...protos.messages import CodeReport, StudyReview, TaskCode
 from ..federation import Federation
 from ..monitoring.notice_sources.code import check_code, describe_differences
@@ -94,7 +95,12 @@ def find_required_code(fed: Federation, run: Run, number: int) -> str:
 def list_code_notices(fed: Federation, run: Run) -> list[Notice]:
     """Return the warnings about the sites' code. Every event of a run repeats them, so they are cached."""
     store = fed.runs.store
-    return store.cache.get("site_code", (run.id, "notices"), lambda: list(check_code(load_code(store, run.id))))
+
+    def check() -> list[Notice]:
+        signed = {source.sha256 for source in list_sources(fed.signatures.chain(run.id))}
+        return list(check_code(load_code(store, run.id), signed))
+
+    return store.cache.get("site_code", (run.id, "notices"), check)
 
 
 def describe_code(fed: Federation, run: Run) -> list[dict[str, Any]]:

@@ -18,7 +18,7 @@ from ...errors import FoedusError
 from ...plan import STORED
 from ...privacy.secagg.parameters.colluders import MIN_HONEST
 from ...protos.bounds import MAX_QUERY_BYTES, require_size
-from ...protos.features import describe_missing_features
+from ...protos.features import describe_missing_features, offers_task
 from ...protos.messages import STUDY_APPROVAL, StudyDecision, StudyEnd, StudyProposal
 from ...protos.objections import find_best_numbering, hash_review, is_outranked
 from ..federation import Federation
@@ -185,7 +185,7 @@ def _propose_run(fed: Federation, run: Run, sessions: list[LiveSession]) -> None
             session.reviews.pop(run.id, None)
             if session.proposals.pop(run.id, None) is not None:
                 session.send(StudyEnd(run.id, "removed"))
-        elif any(offer.name == run.plan.task for offer in session.hello.tasks):
+        elif offers_task(session.hello, run.plan.task):
             _send(fed, session, run.id, sha256, partial(build, session))
     send_status(fed, run.id, sessions)
 

@@ -5,6 +5,7 @@ layouts can be compared with one process. Rank processes import this module as `
 as the entry ``huggingface.py:task`` with the parameter ``name``.
 """
 
+import re
 from functools import partial
 
 import torch
@@ -167,3 +168,15 @@ def task(name, num_examples=16, own_loss=False, layers=2, **overrides):
         test_data=partial(examples, name, 8, seed=2),
         collate=collate,
     )
+
+
+def use_small_model(folder, model):
+    """Replace the Hugging Face template's pretrained model with a small local one, which needs no download."""
+    words = sorted({word for path in folder.glob("data/*.csv") for word in re.findall(r"\w+", path.read_text())})
+    sizes = {"hidden_size": 32, "intermediate_size": 32, "num_hidden_layers": 1, "num_attention_heads": 2}
+    torch.manual_seed(0)
+    config = transformers.BertConfig(vocab_size=len(words) + 4, initializer_range=0.2, **sizes)
+    transformers.BertModel(config).save_pretrained(model)
+    make_tokenizer(words).save_pretrained(model)
+    task = folder / "task.py"
+    task.write_text(re.sub(r"(?m)^MODEL = .*", f"MODEL = {str(model)!r}", task.read_text()))

@@ -291,6 +291,30 @@ MUTATIONS = {
     ),
     "signed-plan-not-compared": Mutation("list_unsigned_keys", "test_the_server_cannot_move_or_alter_a_signature"),
     "study-not-checked": Mutation("StudyGate.admit", "test_assignment_beyond_the_approved_plan_is_refused"),
+    "unverified-code-accepted": Mutation(
+        "proposed_code.attach_code", "test_the_server_cannot_substitute_code", "proposal.is_signed and", ""
+    ),
+    "server-undoes-a-fix": Mutation(
+        "proposed_code.attach_code", "test_the_server_cannot_undo_a_fix", "one.signed_at <= proposal.signed_at", "True"
+    ),
+    "unseen-code-unpacked": Mutation(
+        "decisions.require_unchanged", "test_an_approval_covers_only_the_version_that_was_shown"
+    ),
+    "other-entry-of-approved-code": Mutation(
+        "TaskVersions.select", "test_no_code_runs_or_is_importable_before_its_approval", "version.key", "version.sha256"
+    ),
+    "altered-version-runs": Mutation(
+        "snapshot._read_unpacked", "test_code_that_was_altered_on_disk_never_runs", "code.sha256 != sha256", "False"
+    ),
+    "source-leaves-its-folder": Mutation(
+        "TaskSource._validate_files",
+        "test_a_source_stays_in_its_folder_and_runs_as_shown",
+        "not _PATH.fullmatch(name)",
+        "False",
+    ),
+    "new-version-drops-the-person": Mutation(
+        "person_check.check_same_person", "test_a_new_version_cannot_change_what_identifies_a_person"
+    ),
     "study-code-unbound": Mutation("StudyGate.admit_code", "test_changed_code_needs_approval_again"),
     "study-share-ignored": Mutation("balance.require_share", "test_study_cannot_spend_more_than_its_share"),
     "upload-not-recorded": Mutation(

@@ -12,11 +12,10 @@ from pathlib import Path
 
 import torch
 
-from ....core.configuration import load
 from ....core.logs import log_event
 from ....errors import ConfigError
-from ...config import SiteConfig
 from ...storage.home import SiteHome
+from ...task_source.versions import VersionStore, load_config, use_version
 from ...tasks.entry import require_code
 from .control import ControlStore, Launch
 from .job_folder import job_folder
@@ -129,7 +128,10 @@ class SiteMachine:
     def _set_up(self, launch: Launch) -> RankSetup | None:
         """Find the task on this machine. Return None if it is missing or differs from the client's."""
         try:
-            if (entry := load(SiteConfig, self.home.config).tasks.get(launch.task)) is None:
+            approved = VersionStore(self.home.path).list_approved(launch.task)
+            with use_version(launch.task, next((one for one in approved if one.sha256 == launch.code_sha256), None)):
+                entry = load_config(self.home.path).tasks.get(launch.task)
+            if entry is None:
                 raise ConfigError(
                     f"there is no task {launch.task!r} in {self.home.config}",
                     hint="copy the task's entry from site.toml on the machine that runs 'foedus site up'",

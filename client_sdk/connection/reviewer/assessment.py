@@ -17,6 +17,7 @@ from typing import TypeVar
 from ....core import extensions
 from ....core.class_names import parse_names
 from ....core.configuration import validate_json
+from ....core.extensions import TABULAR_TASK
 from ....core.logs import log_event
 from ....core.review_rules import TASK_CRASHED
 from ....errors import BudgetExhausted, ConfigError, FoedusError, NotFound, Objection, TaskFailed
@@ -40,11 +41,13 @@ from ...policy.review import review_plan
 from ...rounds.budget import PrivacyBudgets
 from ...rounds.code_report import describe_code
 from ...rounds.columns import prepare_review
+from ...rounds.isolation.proposed_tasks import TaskVersions, find_task
 from ...rounds.isolation.site_tasks import SiteTask, read_ported, refresh_task
 from ...storage.columns import ColumnStore
 from ...storage.outbox import Outbox
 from ...storage.run_labels import LabelStore
 from ...studies.cost import Cost, RunWork
+from ...studies.entries import Proposal
 from ...studies.intake import check_proposal
 from ...studies.opt_out import await_opt_out
 from ...studies.privacy_unit import save_unit
@@ -53,6 +56,7 @@ from ...studies.review_notes import ReviewNotes, read_notes, save_notes
 from ...studies.secret_runs import review_initial_model
 from ...studies.size import PublicTerms, round_use
 from ...studies.surveys import SurveyStore, needs_survey
+from ...task_source.versions import Version
 from ...trainer.call import Control, Interrupted
 from ...trainer.failures import redact_error
 from .base_state import review_base
@@ -72,6 +76,8 @@ from .task_facts import (
 log = logging.getLogger(__name__)
 
 T = TypeVar("T")
+
+UNSEEN = Version("0" * 64, "task.py:task")  # no approval can cover it
 
 _APPROVAL = Objection(
     AWAITS_APPROVAL,
@@ -124,10 +130,12 @@ class Assessor:
             self.budgets.ledger.unreserve(self.budgets.federation, run)
             return StudyReview(run, hash_review(message.request_json, message.num_sites), (retired,))
         plan, policy = read_stored_plan(message.request_json), load_policy(self.budgets.home)
-        task = self._find_task(policy, plan.task)
+        task = self._find_task(policy, plan.task, self.budgets.studies.find_latest(run)[0])
         request = self._build_request(task, plan, run, message.num_sites, message.model_sha256, message.rounds_done)
         request = replace(request, calibrated_rounds=message.calibrated_rounds)
         objections = _list_policy_objections(policy, request) + self._check_consent(policy, run)
+        if _APPROVAL in objections:  # that approval also covers the code that the study brings
+            objections = [one for one in objections if one.key != "accept_code"]
         objections += review_initial_model(self.budgets.home, message.model_sha256, run)
         objections += self._check_person(task, policy, request, control) + self._check_faults(task, policy, request)
         traits = self._read_traits(task, policy, plan, control)
@@ -441,10 +449,18 @@ class Assessor:
             objections.append(Objection("policy/submitters", refusal.reason, "submitters", code=refusal.code))
         return objections
 
-    def _find_task(self, policy: Policy, name: str) -> SiteTask:
-        if name not in self.tasks:
+    def _find_task(self, policy: Policy, name: str, proposal: Proposal | None = None) -> SiteTask:
+        task = find_task(self.tasks, name, proposal)
+        if task is None and policy.accept_code and name != TABULAR_TASK:
+            if proposal is None and isinstance(self.tasks, TaskVersions):  # a dry run, which brings no code
+                return self.tasks.build(name, UNSEEN, UNSEEN.sha256)
+            cause = (proposal and proposal.unverified_reason) or "the study brings no code"
+            raise NotFound(
+                f"the site has not installed the task {name!r}, and {cause}: a submitter sends it with --task"
+            )
+        if task is None:
             raise NotFound(f"there is no task {name!r} at this site")
-        return replace(refresh_task(self.tasks[name]), rules=SurveyStore(self.budgets.home).read_rules(policy, name))
+        return replace(refresh_task(task), rules=SurveyStore(self.budgets.home).read_rules(policy, name))
 
     def _build_request(
         self, task: SiteTask, plan: Plan, run: str, num_sites: int, model_sha256: str, rounds_done: int = 0

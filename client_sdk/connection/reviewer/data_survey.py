@@ -10,7 +10,6 @@ from datetime import datetime
 
 from ....core.configuration import load
 from ....core.extensions import TABULAR_TASK
-from ....core.inputs import read_text
 from ....core.logs import log_event
 from ....errors import ConfigError
 from ....plan import LocalTraining
@@ -29,6 +28,7 @@ from ...rounds.isolation.task_spec import LoadTask, SiteFile
 from ...storage.columns import ColumnStore
 from ...storage.home import SiteHome
 from ...studies.surveys import Scope, SurveyStore, needs_survey
+from ...task_source.versions import resolve_entries
 from ...tasks.entry import code_sha256
 from ...trainer.call import NO_CONTROL, Call, Control, Interrupted
 from ...trainer.review_calls import SurveyData
@@ -42,7 +42,7 @@ def survey_now(
     """Store a survey at a running site, unless the task must not run now."""
     if not _may_survey(policy, task) or check_hours(policy, datetime.now().time()):
         return
-    _survey(home, policy, task, control, training)
+    store_survey(home, policy, task, control, training)
 
 
 def survey_again(home: SiteHome, name: str, trial: Call[dict[Scope, str]]) -> DataNotes:
@@ -51,7 +51,7 @@ def survey_again(home: SiteHome, name: str, trial: Call[dict[Scope, str]]) -> Da
     with open_task(home, policy, name) as task:
         if task is None:
             return DataNotes()
-        if not _survey(home, policy, task, NO_CONTROL, None):
+        if not store_survey(home, policy, task, NO_CONTROL, None):
             return DataNotes(facts=("The data could not be read; 'foedus site doctor' says why.",))
         _try_examples(home, policy, task, trial)
     store = SurveyStore(home)
@@ -92,7 +92,7 @@ def open_task(home: SiteHome, policy: Policy, name: str, *, always: bool = False
 
     Unless ``always`` is set, a task that needs no survey also gives None.
     """
-    file = SiteFile(home.path.absolute(), read_text(home.config))
+    file = SiteFile(home.path.absolute(), resolve_entries(home.path))
     config = file.parse()
     if name not in config.tasks:
         raise ConfigError(f"{home.config} has no task {name!r}")
@@ -132,7 +132,16 @@ def _may_survey(policy: Policy, task: SiteTask, *, always: bool = False) -> bool
     return (always or needs_survey(policy, name)) and not check_code(policy, name, task.code_sha256)
 
 
-def _survey(home: SiteHome, policy: Policy, task: SiteTask, control: Control, training: LocalTraining | None) -> bool:
+def store_survey(
+    home: SiteHome,
+    policy: Policy,
+    task: SiteTask,
+    control: Control,
+    training: LocalTraining | None,
+    *,
+    raises: bool = False,
+) -> bool:
+    """Store the survey of a task that may run, and return whether its data could be read."""
     store = SurveyStore(home)
     name = get_name(task)
     try:
@@ -140,6 +149,8 @@ def _survey(home: SiteHome, policy: Policy, task: SiteTask, control: Control, tr
     except Interrupted:
         raise
     except Exception as error:  # noqa: BLE001  (the data may not be in place yet, or need a plan's parameters)
+        if raises:
+            raise
         log_event(log, "data_not_surveyed", task=name, reason=type(error).__name__)
         return False
     if training is not None and training.parameters:  # they may select records, and other plans show this survey too

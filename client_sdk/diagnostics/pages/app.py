@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import shlex
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager
 from functools import partial
-from typing import Literal
+from typing import Any, Literal
 
 from pydantic import Field
 from starlette.applications import Starlette
@@ -21,11 +22,13 @@ from ....web.assets import route_assets
 from ....web.guard import Guard
 from ....web.serving import serve_app
 from ...adaptation.report import read_comparison
+from ...config import parse_parameter
 from ...connection.reviewer.data_survey import compare_again
 from ...storage.home import SiteHome
 from ...studies.decisions import approve_study, decline_study, require_affordable, withdraw_study
 from ...studies.entries import Decision
 from ...studies.overview import StudyReader
+from ..code_trial import approve_code
 from ..example_trial import require_sound_records
 from .rendering import load_templates
 from .snapshot import Snapshot, read_revision, read_snapshot
@@ -45,6 +48,7 @@ class DecisionForm(Settings):
     epsilon: float | None = None
     accept_exposure: Literal["yes"] | None = None
     accept_columns: Literal["yes"] | None = None
+    arguments: str = ""
     reason: str = Field(default="", max_length=500)
 
     def record(self, home: SiteHome) -> Decision:
@@ -53,20 +57,28 @@ class DecisionForm(Settings):
             reader = StudyReader(home)
             study = reader.find(self.study)
             require_affordable(study)
-            compare_again(home, self.study, study.task)
-            require_sound_records(home, study)
-            return approve_study(
-                home,
-                self.study,
-                self.sha256,
-                self.epsilon,
-                accept_exposure=bool(self.accept_exposure),
-                accept_columns=bool(self.accept_columns),
-                reader=reader,
-                revision=self.revision,
-            )
+            with approve_code(reader, study, self.sha256, self.revision, self._parse_arguments()):
+                compare_again(home, self.study, study.task)
+                require_sound_records(home, study)
+                return approve_study(
+                    home,
+                    self.study,
+                    self.sha256,
+                    self.epsilon,
+                    accept_exposure=bool(self.accept_exposure),
+                    accept_columns=bool(self.accept_columns),
+                    reader=reader,
+                    revision=self.revision,
+                )
         refuse = decline_study if self.action == "decline" else withdraw_study
         return refuse(home, self.study, self.reason, revision=self.revision)
+
+    def _parse_arguments(self) -> dict[str, Any]:
+        try:
+            return dict(map(parse_parameter, shlex.split(self.arguments)))
+        except (ValueError, ConfigError):
+            hint = 'separate them with spaces, and quote a value that has one, as in site=1 data="/my files/a.csv"'
+            raise ConfigError("the task's arguments are not KEY=VALUE", hint=hint) from None
 
 
 class _Views:

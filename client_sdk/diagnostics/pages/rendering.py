@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, ClassVar
 from .... import __version__
 from ....web.axes import fit_axis
 from ....web.templates import make_environment
+from ...policy.code_approval import format_diff
 from ...studies import display
 from ...studies.entries import Disclosure
 from ...studies.overview import Budget, BudgetPoint
@@ -38,6 +39,8 @@ def load_templates() -> Environment:
     environment = make_environment(__package__, "templates")
     environment.filters.update(
         facts=display.group_facts,
+        source=display.describe_source,
+        diff_lines=format_diff,
         progress=display.describe_progress,
         opt_outs=list_opt_outs,
         fingerprint=lambda value: hashlib.sha256(repr(value).encode()).hexdigest()[:16],

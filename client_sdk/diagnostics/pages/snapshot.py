@@ -23,6 +23,7 @@ from ...studies.overview import (
 )
 from ...studies.status import describe_connection, locate_statuses
 from ...studies.summary import Answer, summarise_study
+from ...task_source.snapshot import FOLDER
 
 _ATTEMPTS = 3  # to read the files without a running site appending to them
 
@@ -76,7 +77,7 @@ def read_revision(home: SiteHome) -> object:
     """Return a value that changes whenever a file behind a snapshot does."""
     ledger = open_ledger(home, load(SiteConfig, home.config).ledger).chain.path
     paths = (home.config, home.policy, home.studies, ledger, home.surveys, locate_members(home), locate_statuses(home))
-    return describe_connection(home), [_identify(path) for path in paths]
+    return describe_connection(home), [_identify(path) for path in (*paths, home.path / FOLDER)]
 
 
 def _identify(path: Path) -> tuple[int, ...]:

@@ -67,6 +67,7 @@ class IsolatedTask:
     base_state: str = ""
     ported: dict[str, PortedTraining | None] = field(default_factory=dict)  # by code digest
     rules: DataRules = NO_RULES
+    is_proposed: bool = False  # its code has come with a study, and never changes
 
     @property
     def name(self) -> str:
@@ -155,14 +156,15 @@ class SiteWorkers:
         changed = list_changed_tasks(SiteHome(self.file.home))
         try:
             for name, entry in config.tasks.items():
+                if name in config.proposed_tasks:
+                    continue
                 if is_imported(entry.entry, self.file.home):
                     log_event(
                         log, "task_not_isolated", task=name, reason="this program has imported one of its modules"
                     )
                     tasks[name] = load_site_task(self.file.home, config, name)
                     continue
-                grace = config.cluster.grace_seconds + CLUSTER_MARGIN_SECONDS if entry.layout else GRACE_SECONDS
-                self._pools.append(pool := WorkerPool(name, config.worker_idle_seconds, config.hang_seconds, grace))
+                pool = self.add_pool(name)
                 load = LoadTask(self.file, name, code_sha256(entry.entry, self.file.home))
                 device = DeviceReport()
                 rules = read_site_rules(self.file.home, name)
@@ -178,10 +180,16 @@ class SiteWorkers:
             raise
         return tasks
 
+    def add_pool(self, name: str) -> WorkerPool:
+        """Return a new pool for a task."""
+        config, entry = self._config, self._config.tasks.get(name)
+        grace = config.cluster.grace_seconds + CLUSTER_MARGIN_SECONDS if entry and entry.layout else GRACE_SECONDS
+        self._pools.append(pool := WorkerPool(name, config.worker_idle_seconds, config.hang_seconds, grace))
+        return pool
+
     def add_tabular_task(self) -> IsolatedTask:
         """Return the built-in tabular task. Its worker starts with the first job."""
-        config, entry = self._config, make_tabular_entry(self.file.home).entry
-        self._pools.append(pool := WorkerPool(TABULAR_TASK, config.worker_idle_seconds, config.hang_seconds))
+        entry, pool = make_tabular_entry(self.file.home).entry, self.add_pool(TABULAR_TASK)
         return IsolatedTask(LoadTask(self.file, TABULAR_TASK, code_sha256(entry, self.file.home)), entry, pool)
 
     def dedicate(self, task: SiteTask, client: str) -> SiteTask:
@@ -264,7 +272,7 @@ def refresh_task(task: SiteTask) -> SiteTask:
     Raises:
         TaskFailed: Its files cannot be read, or have changed at a site that attests its code.
     """
-    if not isinstance(task, IsolatedTask):
+    if not isinstance(task, IsolatedTask) or task.is_proposed:
         return task
     try:
         sha256 = code_sha256(task.entry, task.load.site.home)

@@ -139,7 +139,7 @@ class Prover:
 
 def measure_code(home: SiteHome, config: SiteConfig) -> CodeDigests:
     """Hash the code that a site would run if it started now, without running it. Raise ConfigError if it is missing."""
-    entries = config.tasks
+    entries = {name: task for name, task in config.tasks.items() if name not in config.proposed_tasks}
     if load_data_settings(home.path).tables:
         entries = {TABULAR_TASK: make_tabular_entry(home.path), **entries}
     tasks = {name: code_sha256(task.entry, home.path) for name, task in entries.items()}

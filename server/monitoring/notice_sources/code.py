@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from itertools import pairwise
 
 from ....core.notice import Notice
@@ -15,13 +15,16 @@ MAX_SHOWN = 4  # values or changes per sentence
 Series = Mapping[str, Sequence[tuple[int, str]]]  # by site, the rounds from which it has each value
 
 
-def check_code(periods: Mapping[str, Sequence[CodePeriod]]) -> Iterator[Notice]:
-    """Report the differences between the sites' latest periods, and each site's changes."""
+def check_code(periods: Mapping[str, Sequence[CodePeriod]], signed: Collection[str] = ()) -> Iterator[Notice]:
+    """Report the differences between the sites' latest periods, and each site's changes to code not ``signed``."""
     digests = {site: [(one.first_round, one.code.sha256) for one in own] for site, own in periods.items()}
-    if text := _compare(digests):
+    if signed and (own := [site for site, values in digests.items() if values[-1][1] not in signed]):
+        text = f"The code that the study brings is not used at {format_sites(own)}, where other code is installed."
+        yield Notice("code_differs", text)
+    elif text := _compare(digests):
         advice = "Sites may rightly differ in how they load their data. Set cohort.same_code if they must not."
         yield Notice("code_differs", f"The task's code differs between sites: {text}. {advice}", "info")
-    if text := _list_changes(digests):
+    if text := _list_changes(digests, signed):
         yield Notice(
             "code_changed", f"The task's code changed during the run: {text}. Ask these sites what they changed."
         )
@@ -55,11 +58,11 @@ def _compare(series: Series) -> str:
     return describe_differences({site: values[-1][1] for site, values in series.items()})
 
 
-def _list_changes(series: Series) -> str:
+def _list_changes(series: Series, expected: Collection[str] = ()) -> str:
     changes = []
     for site, values in series.items():
         for (_, old), (round, new) in pairwise(values):
-            if old != new:
+            if old != new and new not in expected:
                 changes.append((site, f"from {_shorten(old)} to {_shorten(new)} in round {round}"))
     return _join([f"{change} at {format_sites(sites)}" for change, sites in _group(changes).items()])
 

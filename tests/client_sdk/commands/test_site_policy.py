@@ -84,12 +84,12 @@ async def test_a_task_without_dp_sgd_needs_the_opt_out_and_keeps_its_invitation(
         assert words in said
 
 
-async def test_a_member_without_a_task_is_told_nothing_about_studies(federation):
+async def test_a_member_without_a_task_considers_the_code_of_studies(federation, tmp_path):
     fed = federation()
     async with fed.running() as address:
         said = await join(fed, address)
-    assert "budget" not in said
-    assert "approval" not in said
+    assert "each study waits for approval" in said
+    assert "accept_code = true" in (tmp_path / "home" / "policy.toml").read_text()
 
 
 async def test_joining_again_weakens_nothing_that_the_policy_states(federation, tmp_path):

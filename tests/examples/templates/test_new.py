@@ -82,22 +82,6 @@ def test_unrelated_files_are_kept_and_a_failure_leaves_no_files(tmp_path):
     assert {"data", ".gitignore", "task.py"} <= list_contents(tmp_path).keys()
 
 
-def use_small_model(folder, model):
-    """Replace the template's pretrained model with a small local one, so that the test needs no download."""
-    import torch
-    import transformers
-    from huggingface import make_tokenizer
-
-    words = sorted({word for path in folder.glob("data/*.csv") for word in re.findall(r"\w+", path.read_text())})
-    sizes = {"hidden_size": 32, "intermediate_size": 32, "num_hidden_layers": 1, "num_attention_heads": 2}
-    torch.manual_seed(0)
-    config = transformers.BertConfig(vocab_size=len(words) + 4, initializer_range=0.2, **sizes)
-    transformers.BertModel(config).save_pretrained(model)
-    make_tokenizer(words).save_pretrained(model)
-    task = folder / "task.py"
-    task.write_text(re.sub(r"(?m)^MODEL = .*", f"MODEL = {str(model)!r}", task.read_text()))
-
-
 @pytest.mark.slow
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("template", ["torch", "huggingface"])
@@ -105,6 +89,8 @@ def test_readme_trains_with_all_defences_in_a_simulation_and_a_local_federation(
     folder = tmp_path / "study"
     create_project(folder, template)
     if template == "huggingface":
+        from huggingface import use_small_model
+
         use_small_model(folder, tmp_path / "model")
     simulated, local = run_readme(folder)
     assert "uses secure aggregation mode 'committee'" in local

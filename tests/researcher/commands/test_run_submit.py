@@ -76,7 +76,7 @@ def test_a_submission_prints_one_summary_and_only_warnings(client, flag):
         ("run submit plan.toml", "", "pass --task"),
         ("run submit plan.toml --with name=toy", "", "--with needs --task"),
         (f"{SUBMIT} --with name=other", "", "the given task is named 'other'"),
-        (f"{SUBMIT} --model pretrained", "", "pass --model without --task"),
+        (f"{SUBMIT} --skip head", "", "--skip needs --model"),
         (SUBMIT, 'model = "pretrained"', "already names the model"),
     ],
 )

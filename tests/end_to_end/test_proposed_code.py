@@ -1,0 +1,158 @@
+"""A study brings its code to real sites that have joined without a task, and gets a fix while it runs."""
+
+import os
+import re
+
+import pytest
+import torch
+from browser import open_page
+from foedus.client_sdk.diagnostics.pages.app import serve_site_dashboard
+from foedus.examples.templates.cli import create_project
+from huggingface import use_small_model
+from proposing import proposing
+from reviewed_sites import find_study, list_charges, settle, until
+from safetensors.torch import load_file
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
+
+SIZES = {"north": 1500, "south": 300, "east": 700}
+PLAN = 'name = "study"\ntask = "risk"\n'
+TASK = """
+import foedus, torch
+from foedus.client_sdk.losses import ClassificationLoss
+from parts.data import draw
+
+with open(IMPORTS, "a") as file:
+    print(__file__, file=file)
+
+def make_task(size=100):
+    return foedus.TorchTask(
+        name="risk", model=lambda: torch.nn.Linear(8, 2), loss=ClassificationLoss(), person=False,
+        train_data=lambda: draw(size, size), test_data=lambda: draw(size // 2, size + 1),
+    )
+"""
+DATA = """
+import torch
+
+def draw(size, seed):
+    values = torch.randn(size, 8, generator=torch.Generator().manual_seed(seed))
+    return torch.utils.data.TensorDataset(values, (values.sum(1) < 0).long())
+"""
+
+
+def list_versions(home, run):
+    """Return the digests of the code that has trained, in order, after checking that no round was charged twice."""
+    uses = [one.use for one in list_charges(home, run) if one.use.purpose == "training"]
+    assert len({use.round for use in uses}) == len(uses)
+    return list(dict.fromkeys(use.code_sha256 for use in uses))
+
+
+def test_a_fix_takes_one_command_and_one_decision_per_site(tmp_path):
+    imports = tmp_path / "imports"
+
+    def list_imports(site):
+        return re.findall(rf"/{site}/approved/(\w+)/", imports.read_text())
+
+    with proposing(tmp_path) as study:
+        (study.project / "parts").mkdir()
+        (study.project / "task.py").write_text(TASK.replace("IMPORTS", repr(str(imports))))
+        (study.project / "parts" / "data.py").write_text(DATA)
+        (study.project / "plan.toml").write_text(PLAN)
+        study.join("north")
+        study.join("south")
+        study.join("east", "--no-approve-studies")
+        study.start()
+        client, run = study.federation.client, study.submit()
+        first = study.await_code("north", run).code_sha256
+        until(lambda: "east" in client.status(run).reason)
+        assert "--with" in study.approve("north", run, fails=True)
+        for site, size in SIZES.items():
+            assert not list_imports(site)
+            assert not list(study.homes[site].path.rglob("*.py"))
+            if site == "south":
+                assert "failed to read" in study.approve(site, run, "--with", "size=wrong", fails=True)
+            assert "+def draw(size, seed):" in study.approve(site, run, "--with", f"size={size}")
+        settings = {site: (home.config.read_text(), home.policy.read_text()) for site, home in study.homes.items()}
+
+        until(lambda: client.status(run).round >= 2, 600)
+        (study.project / "parts" / "data.py").write_text(DATA.replace("< 0", "> 0"))
+        study.amend(run)
+        second = study.await_code("north", run).code_sha256
+        for site in SIZES:
+            assert second not in list_imports(site)
+            shown = study.approve(site, run)
+            assert re.search(r"^-.*sum\(1\) < 0.*\n\+.*sum\(1\) > 0", shown, re.MULTILINE)
+            assert "def make_task" not in shown
+        finished = settle(client, run, 900)
+
+        assert finished.state == "finished", finished.reason
+        assert not {"code_changed", "code_differs"} & {notice.code for notice in finished.notices}
+        for site, home in study.homes.items():
+            assert list_versions(home, run) == [first, second]
+            assert len(find_study(home, run).decisions) == 2
+            assert (home.config.read_text(), home.policy.read_text()) == settings[site]
+            assert 7.9 < finished.privacy_by_site[site].training_epsilon <= 8
+        model, values = torch.nn.Linear(8, 2), torch.randn(2000, 8)
+        model.load_state_dict(load_file(client.fetch(run, "last", tmp_path / "model.safetensors").path))
+        assert (model(values).argmax(1) == (values.sum(1) > 0)).float().mean() > 0.85
+
+        # A third version has no budget of its own, and the first study keeps its code.
+        (study.project / "parts" / "data.py").write_text(DATA + "# third\n")
+        later = study.submit()
+        assert "budget" in " ".join(study.await_code("north", later).conflicts)
+        until(lambda: "BudgetExhausted" in client.status(later).reason)
+        study.run("site", "adapt", run, "--home", "north")
+        assert list_imports("north")[-1] == second
+
+
+async def approve_in_browser(page, home, arguments, screenshot):
+    from playwright.async_api import expect
+
+    async with serve_site_dashboard(home) as link:
+        await page.goto(link)
+        await page.get_by_role("link", name="Review and decide").click()
+        await expect(page.locator("#code")).to_be_visible()
+        shown = await page.locator("#code").inner_text()
+        await page.screenshot(path=screenshot, full_page=True)
+        await page.get_by_label("The task's arguments").fill(arguments)
+        await page.get_by_role("button", name="Approve").click()
+        await expect(page.locator("#outcome")).to_contain_text("ecorded:", timeout=600_000)
+        await expect(page.locator("#outcome")).to_have_text("Recorded: approved")
+        await page.goto("about:blank")
+    return shown
+
+
+async def test_the_hugging_face_template_gets_a_fix_in_a_browser(tmp_path):
+    """With FOEDUS_TEST_PRETRAINED set, it uses the template's own model, which must be in the local cache."""
+    project, sites = tmp_path / "project", ("north", "south", "east", "west")
+    create_project(project, "huggingface")
+    if not os.environ.get("FOEDUS_TEST_PRETRAINED"):
+        use_small_model(project, tmp_path / "model")
+    with proposing(tmp_path) as study:
+        for site in sites:
+            study.join(site)
+        study.start()
+        client, run = study.federation.client, study.submit()
+        async with open_page() as page:
+            for site in sites:
+                first = study.await_code(site, run).code_sha256
+                data = f"data={project / 'data' / site}.csv"
+                shown = await approve_in_browser(page, study.homes[site], data, tmp_path / "first.png")
+                assert "def make_task(data=None):" in shown
+                assert "It imports foedus, peft, transformers." in shown
+            until(lambda: client.status(run).round >= 2, 900)
+            task = project / "task.py"
+            task.write_text(task.read_text().replace("max_length=128", "max_length=64"))
+            study.amend(run)
+            for site in sites:
+                second = study.await_code(site, run).code_sha256
+                shown = await approve_in_browser(page, study.homes[site], "", tmp_path / "fix.png")
+                assert "-        max_length=128,\n+        max_length=64," in shown.replace("\n\n", "\n")
+        finished = settle(client, run, 1200)
+
+        assert finished.state == "finished", finished.reason
+        assert {one.num_sites for one in finished.rounds} == {4}
+        for site, home in study.homes.items():
+            assert list_versions(home, run) == [first, second]
+            assert len(find_study(home, run).decisions) == 2
+            assert finished.privacy_by_site[site].training_epsilon <= 8
