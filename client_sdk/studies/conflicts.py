@@ -16,7 +16,7 @@ from ..policy.ledger.index import Entries
 from ..policy.site_ledger import open_ledger
 from ..storage.home import SiteHome
 from .cost import GROWTH_MARGIN
-from .entries import Proposal
+from .entries import NEW_CODE, Proposal
 from .history import History
 from .review import RunRequest, check_policy, outline_work, review_run
 from .review_notes import read_notes
@@ -85,7 +85,7 @@ def review_open_run(files: SiteFiles, history: History, proposal: Proposal, plan
     work = outline_work(policy, request, budget, notes.traits)
     review = review_run(policy, objections, work, budget, notes.traits)
     held = next((one for one in reservations if (one.federation, one.run) == (files.federation, proposal.run)), None)
-    if held is not None and _asks_only_for_seat(history, proposal):  # an estimate must not overrule the reservation
+    if held is not None and _keeps_cost(history, proposal):  # an estimate must not overrule the reservation
         return Outlook(
             (*objections, *held.objections), held.metrics, held.metrics_epsilon, is_disjoint([work.use], limits)
         )
@@ -102,11 +102,12 @@ def find_later_objections(files: SiteFiles, history: History, run: str, least_ep
     return [Objection("review/refused", reason, remedy="time")] if reason else []
 
 
-def _asks_only_for_seat(history: History, proposal: Proposal) -> bool:
+def _keeps_cost(history: History, proposal: Proposal) -> bool:
     approved = history.find_approved(proposal.run)
-    if approved is None or history.waiting_reason != SEAT_TAKEN:
+    if approved is None or read_terms(approved).plan != read_terms(proposal).plan:
         return False
-    return (read_terms(approved).plan, approved.code_sha256) == (read_terms(proposal).plan, proposal.code_sha256)
+    reason = history.waiting_reason
+    return reason == NEW_CODE or (reason == SEAT_TAKEN and approved.code_sha256 == proposal.code_sha256)
 
 
 def describe_conflict(objection: Objection) -> str:

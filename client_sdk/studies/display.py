@@ -146,7 +146,7 @@ def describe_source(study: Study) -> list[str]:
         )
     lines.append(f"The task is {code.entry}{f'({code.signature})' * bool(code.signature)}.")
     if code.arguments:
-        lines.append(f"This site has given it {', '.join(code.arguments)}, in site.toml.")
+        lines.append(f"This site's arguments ({', '.join(code.arguments)}) are in site.toml.")
     if code.packages:
         lines.append(f"It imports {', '.join(code.packages)}.")
     if code.missing_packages:

@@ -30,6 +30,7 @@ DisclosureKind: TypeAlias = Literal[
 ]
 Verdict: TypeAlias = Literal["approved", "declined", "withdrawn"]
 COMMITTEE_SERVICE = "MemberMessage"  # the kind of ``Message`` that a committee member sends
+NEW_CODE = "its code has changed"  # the reason of a proposal with which the submitter replaces the code
 WITHOUT_DATA = "served without its data"  # the text of such a message, if the site does not take part otherwise
 
 

@@ -30,7 +30,17 @@ from ..policy.ledger.balance import Share
 from ..policy.ledger.entries import Use
 from ..storage.home import SiteHome
 from .cohorts import ADDED, has_consent, hash_cohort, is_announced, is_same_request, object_to_cohort
-from .entries import COMMITTEE_SERVICE, WITHOUT_DATA, Deviation, Disclosure, DisclosureKind, Ending, Message, Proposal
+from .entries import (
+    COMMITTEE_SERVICE,
+    NEW_CODE,
+    WITHOUT_DATA,
+    Deviation,
+    Disclosure,
+    DisclosureKind,
+    Ending,
+    Message,
+    Proposal,
+)
 from .history import Consent, Histories, History, Result, identify, identify_result
 from .intake import (
     EXPIRED,
@@ -216,6 +226,7 @@ class StudyGate:
         with self._record.read() as histories:
             if (history := histories.by_run.get(run)) is not None:
                 is_approved = history.get_consent(needs_approval=policy.approve_studies) == "approved"
+                is_approved |= history.approval is not None and history.waiting_reason == NEW_CODE  # it ends its round
                 text = "" if is_approved and not history.has_ended(run) else WITHOUT_DATA
         self.note_message(run, COMMITTEE_SERVICE, fields, text)
 

@@ -14,7 +14,7 @@ from ..policy import Policy, PolicyRefusal
 from ..policy.submitters import check_submitter, identify_submitter
 from ..storage.home import SiteHome
 from .cohorts import announce_cohort
-from .entries import Proposal
+from .entries import NEW_CODE, Proposal
 from .history import Histories, History
 from .proposed_code import attach_code
 from .releases import allow_repeats, describe_repeats
@@ -24,7 +24,6 @@ from .terms import find_increase, is_part_of, read_terms, trains_only_head
 FindCode = Callable[[str], str]  # returns the digest of an installed task's code
 SIGNATURE_DAYS = 30  # for which a statement can start a study at a site
 EXPIRED = f"its signature is more than {SIGNATURE_DAYS} days old"
-NEW_CODE = "its code has changed"
 
 
 def place_proposal(

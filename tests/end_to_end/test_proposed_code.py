@@ -7,9 +7,12 @@ import pytest
 import torch
 from browser import open_page
 from foedus.client_sdk.diagnostics.pages.app import serve_site_dashboard
+from foedus.client_sdk.studies.overview import list_studies
+from foedus.client_sdk.task_source.versions import VersionStore
 from foedus.examples.templates.cli import create_project
 from huggingface import use_small_model
 from proposing import proposing
+from real_sites import make_adder
 from reviewed_sites import find_study, list_charges, settle, until
 from safetensors.torch import load_file
 
@@ -17,6 +20,16 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
 
 SIZES = {"north": 1500, "south": 300, "east": 700}
 PLAN = 'name = "study"\ntask = "risk"\n'
+OPEN_PLAN = """
+name = "study"
+task = "toy"
+rounds = 3
+max_failed_rounds = 1
+privacy = "none"
+protection = "none"
+aggregator = "mean"
+training.steps = 1
+"""
 TASK = """
 import foedus, torch
 from foedus.client_sdk.losses import ClassificationLoss
@@ -80,6 +93,7 @@ def test_a_fix_takes_one_command_and_one_decision_per_site(tmp_path):
         second = study.await_code("north", run).code_sha256
         for site in SIZES:
             assert second not in list_imports(site)
+            assert not study.await_code(site, run).conflicts
             shown = study.approve(site, run)
             assert re.search(r"^-.*sum\(1\) < 0.*\n\+.*sum\(1\) > 0", shown, re.MULTILINE)
             assert "def make_task" not in shown
@@ -90,6 +104,7 @@ def test_a_fix_takes_one_command_and_one_decision_per_site(tmp_path):
         for site, home in study.homes.items():
             assert list_versions(home, run) == [first, second]
             assert len(find_study(home, run).decisions) == 2
+            assert not find_study(home, run).served_without_data
             assert (home.config.read_text(), home.policy.read_text()) == settings[site]
             assert 7.9 < finished.privacy_by_site[site].training_epsilon <= 8
         model, values = torch.nn.Linear(8, 2), torch.randn(2000, 8)
@@ -101,8 +116,38 @@ def test_a_fix_takes_one_command_and_one_decision_per_site(tmp_path):
         later = study.submit()
         assert "budget" in " ".join(study.await_code("north", later).conflicts)
         until(lambda: "BudgetExhausted" in client.status(later).reason)
+        study.run("site", "model", run, "--home", "north")
+        store = VersionStore(study.homes["north"].path)
+        assert store.find_run(study.federation.folder / "model.safetensors") == run
+        third = study.await_code("north", later).code.version
+        study.federation.terminate("north")
+        imports.write_text("")
+        store.unpack("risk", third)
+        store.approve("risk", third)
         study.run("site", "adapt", run, "--home", "north")
-        assert list_imports("north")[-1] == second
+        assert list_imports("north") == [second]
+
+
+def test_a_fix_resumes_a_run_that_its_code_has_failed(tmp_path):
+    task = make_adder(1).replace("    while (HOLD", "    assert job.round < 2\n    while (HOLD")
+    with proposing(tmp_path) as study:
+        (study.project / "task.py").write_text(task)
+        (study.project / "plan.toml").write_text(OPEN_PLAN)
+        for site in ("north", "south", "host"):
+            study.join(site, "--profile", "open", "--max-epsilon", "none")
+        study.start(hosts=["host"])
+        client, run = study.federation.client, study.submit("task.py:toy")
+        for site in ("north", "south"):
+            study.approve(site, run)
+        assert (settle(client, run).state, client.status(run).round) == ("failed", 1)
+
+        (study.project / "task.py").write_text(make_adder(10))
+        study.amend(run, "task.py:toy")
+        for site in ("north", "south"):
+            study.approve(site, run)
+        assert settle(client, run).state == "finished"
+        assert load_file(client.fetch(run, "last", tmp_path / "model.safetensors").path)["w"].tolist() == [21] * 3
+        assert not list_studies(study.homes["host"])
 
 
 async def approve_in_browser(page, home, arguments, screenshot):

@@ -29,11 +29,13 @@ class Proposing:
         self.run("site", "join", self.run(*invite, *self.operator).stdout.strip(), "--home", site, *flags)
         self.homes[site] = SiteHome(self.federation.folder / site)
 
-    def start(self):
+    def start(self, hosts=()):
+        roles = [word for host in hosts for word in ("--role", f"{host}=host")]
+        key = "--file", self.federation.roster_key
+        self.run("roster", "sign", "--yes", "--submitter", "operator", *key, *roles, *self.operator)
         for site in self.homes:
             self.federation.start_site(site)
         until(lambda: sum(site.connected for site in self.federation.client.sites()) == len(self.homes))
-        self.federation.sign_roster(as_submitter=True)
 
     def submit(self, entry="task.py:make_task"):
         return json.loads(self.run("run", "submit", "plan.toml", "--task", entry, *self.operator, "--json").stdout)[

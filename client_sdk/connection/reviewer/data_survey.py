@@ -148,7 +148,7 @@ def store_survey(
         survey = call_task(replace(task, rules=store.read_rules(policy, name)), SurveyData(training), control)
     except Interrupted:
         raise
-    except Exception as error:  # noqa: BLE001  (the data may not be in place yet, or need a plan's parameters)
+    except Exception as error:  # the data may not be in place yet, or need a plan's parameters
         if raises:
             raise
         log_event(log, "data_not_surveyed", task=name, reason=type(error).__name__)
