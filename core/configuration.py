@@ -22,7 +22,9 @@ _PATTERN_RULES = {
     r"^(\*|[a-z0-9][a-z0-9._-]{0,62})$": f'"*" or {_NAME_RULE}',
     r"^[^:]+:[A-Za-z_][A-Za-z0-9_.]*$": "FILE.py:NAME or MODULE:NAME",
     r"^(any|[0-9a-f]{32})$": '"any" or 32 lower-case hexadecimal digits',
-    r"^(any|[0-9a-f]{64})$": '"any" or 64 lower-case hexadecimal digits',
+    r"^([^:]+:[A-Za-z_][A-Za-z0-9_.]*|proposed)$": "FILE.py:NAME or MODULE:NAME",
+    r"^[^/:]+:[A-Za-z_][A-Za-z0-9_]*$": "FILE.py:NAME, with a NAME that has no dot",
+    r"^(any|proposed|[0-9a-f]{64})$": '"proposed", "any" or 64 lower-case hexadecimal digits',
     r"^[0-9a-f]{64}$": "64 lower-case hexadecimal digits",
     r"\.prom$": "a file name that ends with .prom",
 }

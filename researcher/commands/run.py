@@ -104,7 +104,7 @@ def submit(
         )
         return
     try:
-        code = _pack_code(task)
+        code = _pack_code(task, as_json)
     except ConfigError as error:
         code = None
         print_warning(f"the code is not sent, so each site must install it: {error}; {error.hint}".rstrip("; "))
@@ -304,7 +304,7 @@ def amend(
     task: str | None = None,
     **limits: Any,
 ) -> None:
-    """Change the code, the sites, the quorum or the time limits of a run.
+    """Change a run's code, sites, quorum or time limits.
 
     The run keeps its model, optimizer state and privacy account. New code must keep the model's tensors. The other
     options set the keys of the plan's [cohort] table. Sizes such as cohort.minimum are lowered to fit the sites that
@@ -312,7 +312,7 @@ def amend(
     """
     if not (added or removed or quorum or task) and all(value is None for value in limits.values()):
         raise click.UsageError("pass at least one change, such as --remove-site NAME or --quorum N")
-    client, source = open_client(operator), _pack_code(task)
+    client, source = open_client(operator), _pack_code(task, as_json)
     amended = client.amend(
         id, add_sites=added, remove_sites=removed, quorum=quorum, source=source, warn=lambda _: None, **limits
     )
@@ -444,12 +444,13 @@ def _select_model(
     return task
 
 
-def _pack_code(entry: str | None) -> TaskSource | None:
+def _pack_code(entry: str | None, as_json: bool) -> TaskSource | None:
     """Read the source of a task, if one is named, and say which files will leave this machine."""
     if entry is None:
         return None
     source: TaskSource = click.get_current_context().obj.pack(entry)
-    echo(f"sending the code {source.sha256[:12]}: {', '.join(source.files)}", err=True)
+    if not as_json:
+        echo(f"sending the code {source.sha256[:12]}: {', '.join(source.files)}", err=True)
     return source
 
 

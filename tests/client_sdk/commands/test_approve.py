@@ -83,7 +83,8 @@ def test_approval_shows_the_diff_as_text_and_pins_the_code(home):
     result = approve(home, answer="y\n")
     assert result.exit_code == 0
     shown = result.output.splitlines()
-    assert {"-SIZE = 4", r"+SIZE = 5 # \x1b[2K\rX = 1 # \u202e", r"+# \xff", "  added    extra.py"} <= set(shown)
+    marked = "+SIZE = 5 # ⟨U+001B⟩[2K⟨U+000D⟩X = 1 # ⟨U+202E⟩"
+    assert {"-SIZE = 4", marked, r"+# \xff", "  added    extra.py"} <= set(shown)
     assert "training.py" not in result.output
     assert home.policy.read_text() == f'[tasks.toy]\ncode_sha256 = "{code_sha256("training.py:x", home.path)}" # ours\n'
     assert is_allowed(home)
