@@ -122,6 +122,7 @@ def approve_in_dashboard(reader, site, *, is_exposed):
         "action": "approve",
         "sha256": study.sha256,
         "revision": study.revision,
+        "arguments": f"site={SITES.index(site)}",
         "accept_exposure": "yes" if is_exposed else None,
     }
     request = urllib.request.Request(f"{origin}/decide", json.dumps(decision).encode(), headers)  # noqa: S310
@@ -169,7 +170,7 @@ def test_the_page_counts_its_commands():
 def test_the_page_relies_on_the_defaults():
     assert tomllib.loads(blocks("toml")[0]).keys() == {"name", "task", "purpose"}
     flags = {flag for line in commands() if "site join" in line for flag in re.findall(r"--[\w-]+", line)}
-    assert flags == {"--home", "--task", "--with"}
+    assert flags == {"--home"}
 
 
 def test_the_page_shows_the_plan_of_a_new_project(tmp_path):
@@ -208,7 +209,7 @@ def test_the_page_works(stack, reader, monkeypatch, num_sites, killed):
         reader.finish(words)
     if killed == "rank":
         with (reader.folder / "north" / "site.toml").open("a") as file:
-            file.write("layout = { dp = 2 }\n")
+            file.write('[tasks.study]\nentry = "proposed"\nlayout = { dp = 2 }\n')
 
     # The researcher does not wait for the last hospital, which must still take part.
     for site in sites[:-1]:

@@ -39,8 +39,8 @@ def simulate(plan):
         print("exact loss (only in a simulation):", *(f"{loss:.3f}" for _, loss in history.curve("loss")))
 
 
-def train(client, plan):
-    run = client.submit(plan, make_task())
+def train(client, plan, source=None):
+    run = client.submit(plan, make_task(), source=source)
     print(f"run {run.id} uses secure aggregation mode {run.plan['protection']!r}", flush=True)
     for event in client.watch(run, trackers=[foedus.CsvTracker(HERE / "metrics.csv")]):
         if event.name == "round_evaluated":
@@ -76,4 +76,4 @@ if __name__ == "__main__":
         with foedus.local_federation(make_site_tasks(), policy=policy) as federation:
             train(federation.client, options.plan)
     else:
-        train(foedus.connect(options.operator), options.plan)
+        train(foedus.connect(options.operator), options.plan, foedus.pack_source(f"{HERE}/task.py:make_task"))
