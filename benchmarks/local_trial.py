@@ -14,7 +14,6 @@ import sys
 import time
 from typing import Any
 
-import foedus
 import torch
 from foedus.client_sdk.trainer.local_trial import try_plan
 from foedus.errors import FoedusError

@@ -12,8 +12,10 @@ from ..policy.code_approval import load_policy
 from ..rounds.isolation.site_tasks import call_task
 from ..storage.home import SiteHome
 from ..studies.overview import Study
+from ..studies.review_notes import read_notes
 from ..studies.surveys import SurveyStore
 from ..task import no_report
+from ..task_source.versions import VersionStore, use_version
 from ..tasks.local_trial.result import TOO_FEW, TrialResult, cannot_tell, is_too_small
 from ..trainer.call import Control
 from ..trainer.local_trial import RunLocalTrial
@@ -22,7 +24,7 @@ from ..trainer.local_trial import RunLocalTrial
 def awaits_trial(study: Study) -> bool:
     """Return whether a study would begin to spend budget on DP-SGD if it were approved."""
     plan = study.basis.terms.plan
-    if plan is None or study.kind != "training" or not plan.trains or plan.example_privacy is None:
+    if plan is None or study.kind != "training" or plan.trial or not plan.trains or plan.example_privacy is None:
         return False
     return "approve" in study.actions and study.state != "running" and not study.spent_epsilon
 
@@ -39,14 +41,19 @@ def try_study(
     plan, store = study.basis.terms.plan, SurveyStore(home)
     if plan is None or not awaits_trial(study):
         return TrialResult()
+    version = study.code.version if study.code else None
+    if version and version not in VersionStore(home.path).list_usable(plan.task):
+        return TrialResult()  # nobody has approved the code yet
     result = store.read_trial(plan, study.num_sites, study.code_sha256)
     if result is not None and not (result.objects and repeats_objection):
         return result
     policy, survey = load_policy(home), store.read(plan.task, study.code_sha256)
     if survey and survey.num_records and is_too_small(survey.num_records[0]) and not plan.training.parameters:
         result = TOO_FEW
+    elif read_notes(home, study.runs[-1]).has_statistics:
+        result = cannot_tell("the study starts from a trained model")
     else:
-        with suppress(ConfigError), open_task(home, policy, plan.task) as task:
+        with suppress(ConfigError), use_version(plan.task, version), open_task(home, policy, plan.task) as task:
             if task is not None:
                 call = RunLocalTrial(plan.model_dump_json(), study.num_sites)
                 task = replace(task, rules=store.read_rules(policy, plan.task))

@@ -30,14 +30,23 @@ from ..policy.ledger.balance import Share
 from ..policy.ledger.entries import Use
 from ..storage.home import SiteHome
 from .cohorts import ADDED, has_consent, hash_cohort, is_announced, is_same_request, object_to_cohort
-from .entries import COMMITTEE_SERVICE, WITHOUT_DATA, Deviation, Disclosure, DisclosureKind, Ending, Message, Proposal
+from .entries import (
+    COMMITTEE_SERVICE,
+    NEW_CODE,
+    WITHOUT_DATA,
+    Deviation,
+    Disclosure,
+    DisclosureKind,
+    Ending,
+    Message,
+    Proposal,
+)
 from .history import Consent, Histories, History, Result, identify, identify_result
 from .intake import (
     EXPIRED,
     FindCode,
     check_proposal,
     has_expired,
-    is_signed,
     place_proposal,
 )
 from .members import save_members
@@ -182,6 +191,8 @@ class StudyGate:
             if latest is None:
                 return
             if latest.code_sha256 != code_sha256:
+                if latest.code is not None:  # only its submitter replaces it, and has just done so
+                    raise _await_approval(history, f"study {history.id} has new code, and")
                 version = history.proposals[-1].version + 1
                 self._record.append(latest.revise(code_sha256=code_sha256, version=version, unix_seconds=time.time()))
             proposal = self._require_consent(history, run, policy)
@@ -220,6 +231,7 @@ class StudyGate:
         with self._record.read() as histories:
             if (history := histories.by_run.get(run)) is not None:
                 is_approved = history.get_consent(needs_approval=policy.approve_studies) == "approved"
+                is_approved |= history.approval is not None and history.waiting_reason == NEW_CODE  # it ends its round
                 text = "" if is_approved and not history.has_ended(run) else WITHOUT_DATA
         self.note_message(run, COMMITTEE_SERVICE, fields, text)
 
@@ -682,7 +694,7 @@ def _find_signed(history: History, run: str) -> tuple[Proposal, Plan]:
     """Return a run's latest verified proposal and its plan. The server can propose other plans at any time."""
     approved = history.find_approved(run)
     for one in reversed(history.proposals):
-        is_valid = one.is_verified or (one is approved and is_signed(one))
+        is_valid = one.is_verified or (one is approved and one.is_signed)
         if one.run == run and is_valid and (plan := read_terms(one).plan) is not None:
             return one, plan
     raise _veto(Objection("study/encrypted", f"run {run} is encrypted, but the server has not sent its signed plan"))

@@ -21,6 +21,7 @@ from ...errors import (
 )
 from ...plan import Plan
 from ...privacy.pki.certificates import new_request, renew_at
+from ...privacy.submitters.source import TaskSource
 from ...protos.invitation import Invitation
 from ...protos.locator import ServerLocator
 from ...protos.status import from_rpc_error
@@ -128,6 +129,7 @@ async def submit(
     warn: Callable[[str], None] = log.warning,
     tabular_json: str = "",
     note: Callable[[str], None] = log.info,
+    source: TaskSource | None = None,
 ) -> RunDetails:
     """Upload a plan and its initial model, and return the new run.
 
@@ -141,6 +143,7 @@ async def submit(
         warn: Receives a line about each group of tensors that is new or unused. By default it is logged.
         tabular_json: The tabular plan from which ``plan`` was derived, if any.
         note: Receives the ε that ``target_epsilon = "remaining"`` stands for.
+        source: The task's code, which is signed with the plan.
 
     Raises:
         ConfigError: The model is invalid, or too few sites describe the task.
@@ -158,7 +161,7 @@ async def submit(
             from .review import fit_to_budgets  # imports the server's plan checks
 
             plan = await fit_to_budgets(stub, plan, path, note)
-        return await upload_submission(stub, plan, path, tabular_json=tabular_json)
+        return await upload_submission(stub, plan, path, tabular_json=tabular_json, source=source)
 
 
 async def show(stub: OperationsStub, run: str, *, compared_only: bool = False) -> Run:
