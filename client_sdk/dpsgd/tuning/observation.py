@@ -38,6 +38,7 @@ from .centring import CentredLayer, is_pointwise
 # The operations with which a weight acts as a layer. A weight penalty only adds to the loss.
 _PRODUCTS = ("Mm", "Addmm", "Bmm", "Baddbmm", "Mv", "Addmv", "Linear", "Convolution", "Trilinear", "Cdist")
 _NUM_EXAMPLES = 16
+_ROUNDING = 1e-4
 _LEAST_MAIN_ERROR = 0.5  # relative to the largest mean error; a head with a small weight would get far too long steps
 
 
@@ -62,8 +63,10 @@ def observe_structure(
     used: list[nn.Module] = []
     last: set[nn.Module | None] = set()
     positions: Counter[nn.Module] = Counter()
+    ignored: set[nn.Module] = set()
     for trace, reached in _trace_examples(runner, losses, data, layout):
         used += trace.list_used(reached)
+        ignored |= trace.find_biases(used=False)
         last |= trace.find_last(reached)
         positions |= trace.count_positions()
     others = _find_other_heads(runner.model, layout, last, positions)
@@ -83,6 +86,11 @@ def observe_structure(
     elif not last and len(layout.of(Role.TRAINABLE)) == 2:  # no values suit the task, but only one layer trains
         head = next(iter(linears.values()), None)
     first = next((centred[module] for module in used if centred.get(module) not in (None, head)), None)
+    # The tuning reads a layer's error from the gradient of its bias.
+    if runner.any(any(linears.get(module) in (head, first) for module in ignored & linears.keys())):
+        ignored -= _find_used_biases(runner, losses, data)
+    blind = [layer for module, layer in linears.items() if module in ignored]
+    head, first = (None if runner.any(layer in blind) else layer for layer in (head, first))
     structure = encode_structure(layout, head, first, is_lora=_has_only_lora(runner.model, layout))
     if job.privacy is None or job.privacy.noise != "shared":
         return structure
@@ -130,9 +138,10 @@ class _Trace:
         self._starts: dict[nn.Module, int] = {}
         self._roots: frozenset[Node] = frozenset()
         self._positions: Counter[nn.Module] = Counter()
+        self._errors: dict[nn.Module, Tensor] = {}  # the gradient of a bias, and a bound on its rounding error
 
     def __call__(self, model: Any, batch: Any, size: int) -> Tensor:
-        self._calls, self._positions = [], Counter()
+        self._calls, self._positions, self._errors = [], Counter(), {}
         with ExitStack() as hooks:
             for module, tensors in self._tensors.items():
                 if tensors and not isinstance(module, torch.jit.ScriptModule):  # it supports no hooks
@@ -172,9 +181,20 @@ class _Trace:
         after = _walk(self._roots, _walk(node for call in self._calls for node in call.nodes))
         return Counter() if any(node.name().startswith(_PRODUCTS) for node in after) else self._positions
 
+    def find_biases(self, *, used: bool) -> set[nn.Module]:
+        """Return the linear layers whose bias has a gradient, or else those whose errors cancel.
+
+        They cancel under a softmax over positions, or a difference of two scores.
+        """
+        norms = {module: sums.norm(dim=1) for module, sums in self._errors.items() if sums.any()}
+        return {module for module, (gradient, rounding) in norms.items() if bool(gradient > rounding) == used}
+
     def _count_used(self, module: nn.Module, gradient: Tensor | None) -> None:
         if gradient is not None:
-            self._positions[module] += int(local_values(gradient).ne(0).any(-1).sum())
+            rows = local_values(gradient)[None].flatten(0, -2).float()
+            self._positions[module] += int(rows.ne(0).any(-1).sum())
+            rounding = max(_ROUNDING, torch.finfo(gradient.dtype).eps) * rows.abs().sum(0)
+            self._errors[module] = torch.stack([rows.sum(0), rounding]) + self._errors.get(module, 0)
 
     def _enter(self, module: nn.Module, _inputs: Any) -> None:
         self._starts[module] = len(self._calls)
@@ -203,6 +223,19 @@ def _trace_examples(runner: Runner, losses: Losses, data: Batches, layout: Layou
                     return
             if runner.any(bool(passes.reached)):
                 return
+
+
+def _find_used_biases(runner: Runner, losses: Losses, data: Batches) -> set[nn.Module]:
+    """Return the linear layers whose bias has a gradient on some example, since errors may cancel by chance."""
+    found: set[nn.Module] = set()
+    with trial_mode(runner, data):
+        passes, trace = open_passes(runner, losses, data), _Trace(runner.model, losses)
+        passes.losses = cast("Losses", trace)
+        for source in next(read_templates(data, runner.any)).list_sources()[:1]:
+            for seed in range(_NUM_EXAMPLES):
+                passes.run(partial(source.make_batch, "binary", [seed]))
+                found |= trace.find_biases(used=True)
+    return found
 
 
 def _find_main_output(runner: Runner, losses: Losses, data: Batches, outputs: list[nn.Module]) -> nn.Module | None:

@@ -106,6 +106,44 @@ def test_subclass_of_linear_can_be_the_head(declared):
     assert structure.first is None  # it cannot be centred
 
 
+def score_positions(model, batch):
+    """Extractive question answering: a softmax over the positions."""
+    return functional.cross_entropy(model(batch[0][..., None])[..., 0], batch[1])
+
+
+def compare_scores(model, batch):
+    """A reward model, which prefers one of two inputs."""
+    return -functional.logsigmoid(model(batch[0][:, :1]) - model(batch[0][:, 1:2])).mean()
+
+
+def forecast(model, batch):
+    """The errors of two positions have opposite signs for many examples, but not for all."""
+    return functional.l1_loss(model(batch[0][:, :2, None])[..., 0], batch[0][:, 2:] - 0.5)
+
+
+def build_scorer():
+    return nn.Sequential(nn.Linear(1, 8), nn.Tanh(), nn.Linear(8, 1))
+
+
+@pytest.mark.parametrize("declared", [None, "2"])
+@pytest.mark.parametrize(("loss", "has_head"), [(score_positions, False), (compare_scores, False), (forecast, True)])
+def test_layer_whose_bias_the_loss_ignores_is_no_head(loss, has_head, declared):
+    structure = observe(make_task(build_scorer, loss, head=declared))
+    assert (structure.head is not None, structure.first.path) == (has_head, "0")
+
+
+@pytest.mark.slow
+def test_scores_of_positions_stay_moderate():
+    task = make_task(build_scorer, score_positions)
+    features = torch.randn(2000, 4, generator=torch.Generator().manual_seed(1))
+    parts = dict(zip("abc", features[:1500].split([700, 500, 300]), strict=True))
+    tasks = {site: replace(task, train_data=lambda x=x: TensorDataset(x, x.argmax(1))) for site, x in parts.items()}
+    module = task.load_module(foedus.simulate(tasks, {"name": "toy", "task": "toy"}).model)
+    scores = module(features[1500:, :, None])[..., 0]
+    assert scores.abs().max() < 1000
+    assert (scores.argmax(1) == features[1500:].argmax(1)).float().mean() > 0.95
+
+
 def test_heads_that_the_label_selects_are_unclear():
     def routed(model, batch):
         head = model.spare if batch[1][0] else model.head
