@@ -35,13 +35,13 @@ class _Histogram:
         return counts_H[..., self.start : self.start + self.size] / self.weight
 
 
-_NUM_POWERS, _LOWEST_POWER = 48, -20  # of 4, from 1e-12 to 2e16
+_NUM_POWERS, LOWEST_POWER = 48, -20  # of 4, from 1e-12 to 2e16
 # Flags need little precision. Their low weight leaves more of a record's norm to its other columns.
-_FLAGS = _Histogram(0, 2, 1, 0.4)
-_COARSE = _Histogram(2, 2 * _NUM_POWERS, 465, 0.7)  # positive values, then negative ones
-_MIDDLE = _Histogram(98, 60, 31, 0.55)  # bins of 10%
-_FINE = _Histogram(158, 124, 1, 0.45)  # bins of 0.3%
-NUM_BINS = _FINE.start + _FINE.size
+FLAGS = _Histogram(0, 2, 1, 0.4)
+COARSE = _Histogram(2, 2 * _NUM_POWERS, 465, 0.7)  # positive values, then negative ones
+MIDDLE = _Histogram(98, 60, 31, 0.55)  # bins of 10%
+FINE = _Histogram(158, 124, 1, 0.45)  # bins of 0.3%
+NUM_BINS = FINE.start + FINE.size
 
 _CERTAIN, _SIGNIFICANT, _PROBABLE, _LIKELY, _PLAUSIBLE = 6.5, 5.0, 3.5, 3.0, 1.5  # in deviations of the noise
 _TAIL = 0.01  # the least count of a bin, relative to the fullest one
@@ -71,23 +71,23 @@ class Estimate(NamedTuple):
 def encode_rows(values_RF: Floats) -> Floats:
     """Return the mean histograms of some rows, with shape (F, H). Values that are not finite count nowhere."""
     counts_FH = np.zeros((values_RF.shape[1], NUM_BINS))
-    is_zero_RF = np.abs(values_RF) < 4.0**_LOWEST_POWER
+    is_zero_RF = np.abs(values_RF) < 4.0**LOWEST_POWER
     is_one_RF = values_RF == 1
-    counts_FH[:, 0] = _FLAGS.weight * is_zero_RF.sum(axis=0)
-    counts_FH[:, 1] = _FLAGS.weight * is_one_RF.sum(axis=0)
+    counts_FH[:, 0] = FLAGS.weight * is_zero_RF.sum(axis=0)
+    counts_FH[:, 1] = FLAGS.weight * is_one_RF.sum(axis=0)
     rows, columns = np.nonzero(np.isfinite(values_RF) & ~is_zero_RF & ~is_one_RF)
     values = values_RF[rows, columns]
     cells = _find_cells(values)
-    coarse = cells // _COARSE.width + _NUM_POWERS * (values < 0)
-    np.add.at(counts_FH, (columns, _COARSE.start + coarse), _COARSE.weight)
-    for finer in (_MIDDLE, _FINE):
+    coarse = cells // COARSE.width + _NUM_POWERS * (values < 0)
+    np.add.at(counts_FH, (columns, COARSE.start + coarse), COARSE.weight)
+    for finer in (MIDDLE, FINE):
         np.add.at(counts_FH, (columns, finer.start + cells // finer.width % finer.size), finer.weight)
     return counts_FH / max(1, len(values_RF))
 
 
 def _find_cells(values: Floats) -> Integers:
-    powers = np.minimum(np.log2(np.abs(values)) / 2 - _LOWEST_POWER, _NUM_POWERS - 1)
-    return np.asarray((powers + 0.5) * _COARSE.width, np.int64)
+    powers = np.minimum(np.log2(np.abs(values)) / 2 - LOWEST_POWER, _NUM_POWERS - 1)
+    return np.asarray((powers + 0.5) * COARSE.width, np.int64)
 
 
 def estimate_columns(counts_FH: Floats) -> tuple[Floats, Floats]:
@@ -99,35 +99,35 @@ def estimate_columns(counts_FH: Floats) -> tuple[Floats, Floats]:
 def list_estimates(counts_FH: Floats) -> list[Estimate]:
     """Return each column's estimate from noisy histograms."""
     # Nearly all coarse bins are empty. They show the noise that is left after any rule, whatever a site claims.
-    noise = _COARSE.weight * float(np.quantile(np.abs(_COARSE.read(counts_FH)), 0.8)) / 1.28
+    noise = COARSE.weight * float(np.quantile(np.abs(COARSE.read(counts_FH)), 0.8)) / 1.28
     return [_estimate_column(counts_H, max(noise, 1e-9)) for counts_H in counts_FH]
 
 
 def _estimate_column(counts_H: Floats, noise: float) -> Estimate:
-    flags_B = _FLAGS.read(counts_H)
-    flags_B = np.where(flags_B > _LIKELY * noise / _FLAGS.weight, flags_B, 0.0)
-    coarse_B = _COARSE.read(counts_H)
-    bins = np.flatnonzero(_select_magnitudes(coarse_B * _COARSE.weight / noise, has_flags=bool(flags_B.any())))
-    cells_C = ((bins % _NUM_POWERS * _COARSE.width)[:, None] + np.arange(_COARSE.width)).ravel()
-    signs_C = np.repeat(np.where(bins < _NUM_POWERS, 1.0, -1.0), _COARSE.width)
-    middle_C, fine_C = (one.read(counts_H)[cells_C // one.width % one.size] for one in (_MIDDLE, _FINE))
-    shapes_BC = middle_C.reshape(-1, _COARSE.width).clip(noise, coarse_B[bins, None])
+    flags_B = FLAGS.read(counts_H)
+    flags_B = np.where(flags_B > _LIKELY * noise / FLAGS.weight, flags_B, 0.0)
+    coarse_B = COARSE.read(counts_H)
+    bins = np.flatnonzero(_select_magnitudes(coarse_B * COARSE.weight / noise, has_flags=bool(flags_B.any())))
+    cells_C = ((bins % _NUM_POWERS * COARSE.width)[:, None] + np.arange(COARSE.width)).ravel()
+    signs_C = np.repeat(np.where(bins < _NUM_POWERS, 1.0, -1.0), COARSE.width)
+    middle_C, fine_C = (one.read(counts_H)[cells_C // one.width % one.size] for one in (MIDDLE, FINE))
+    shapes_BC = middle_C.reshape(-1, COARSE.width).clip(noise, coarse_B[bins, None])
     shapes_BC /= shapes_BC.sum(axis=1, keepdims=True)
     shares_C = (shapes_BC * coarse_B[bins, None]).ravel()
-    for coarser, finer in ((_COARSE, _MIDDLE), (_MIDDLE, _FINE)):
+    for coarser, finer in ((COARSE, MIDDLE), (MIDDLE, FINE)):
         shares_C = _refine(cells_C // finer.width, shares_C, finer.read(counts_H), noise / finer.weight, coarser.width)
     # Beside a narrow mode, the finer bins may not confirm a wide or distant one.
-    lost_B = coarse_B[bins] - shares_C.reshape(-1, _COARSE.width).sum(axis=1)
-    lost_B *= (lost_B > _PROBABLE * noise / _COARSE.weight) & (lost_B > coarse_B[bins] / 3)
+    lost_B = coarse_B[bins] - shares_C.reshape(-1, COARSE.width).sum(axis=1)
+    lost_B *= (lost_B > _PROBABLE * noise / COARSE.weight) & (lost_B > coarse_B[bins] / 3)
     shares_C = shares_C + (shapes_BC * lost_B[:, None]).ravel()
-    values_C = signs_C * 4.0 ** ((cells_C + 0.5) / _COARSE.width - 0.5 + _LOWEST_POWER)
+    values_C = signs_C * 4.0 ** ((cells_C + 0.5) / COARSE.width - 0.5 + LOWEST_POWER)
     values_C = np.concatenate([[0.0, 1.0], values_C])
     shares_C = np.concatenate([flags_B, shares_C])
     total = float(shares_C.sum())
     if not total:
         return Estimate()
     peaks_C = np.minimum(middle_C, fine_C) * (1 + np.isin(cells_C, _find_cells(_USUAL_CODES)))
-    least = max(_SIGNIFICANT * noise / _COARSE.weight, _LEAST_MODE * total)
+    least = max(_SIGNIFICANT * noise / COARSE.weight, _LEAST_MODE * total)
     limit = partial(_limit_outliers, values_C, np.concatenate([flags_B, peaks_C]), least)
     if shares_C.max() < 0.5 * total:
         limited_C, kept_C = limit(shares_C)
@@ -136,13 +136,13 @@ def _estimate_column(counts_H: Floats, noise: float) -> Estimate:
         scale = max(_measure_distance(limited_C, kept_C, centre), reach / _REACH)
     else:
         centre, scale = _summarise_around_mode(values_C, shares_C, limit)
-    powers_B = 4.0 ** (np.arange(_NUM_POWERS) + _LOWEST_POWER)
-    unplaced_B = coarse_B * (coarse_B > _PROBABLE * noise / _COARSE.weight)
+    powers_B = 4.0 ** (np.arange(_NUM_POWERS) + LOWEST_POWER)
+    unplaced_B = coarse_B * (coarse_B > _PROBABLE * noise / COARSE.weight)
     unplaced_B[bins] = 0
     all_values_C, likely_C = np.concatenate([values_C, powers_B, -powers_B]), np.concatenate([shares_C, unplaced_B])
     likely_C[0] *= shares_C[0] > _MOSTLY_ZERO * total
     low, high = _find_quantiles(all_values_C, likely_C, [0.1, 0.99]).tolist()
-    return Estimate(centre, scale, low, high, noise / _FINE.weight / total)
+    return Estimate(centre, scale, low, high, noise / FINE.weight / total)
 
 
 def _select_magnitudes(scores_B: Floats, *, has_flags: bool) -> Mask:
@@ -152,7 +152,7 @@ def _select_magnitudes(scores_B: Floats, *, has_flags: bool) -> Mask:
     evidence_B = np.max([scores_B, pairs_B, (below_B + scores_B + above_B) / np.sqrt(3)], axis=0)
     needed_B = np.full(len(scores_B), _CERTAIN)
     if has_flags:
-        needed_B[-_LOWEST_POWER : 2 - _LOWEST_POWER] = _LIKELY  # small counts border on 0 and 1
+        needed_B[-LOWEST_POWER : 2 - LOWEST_POWER] = _LIKELY  # small counts border on 0 and 1
     else:
         needed_B[evidence_B.argmax()] = _SIGNIFICANT  # the values must be somewhere
     is_plausible_B = scores_B > max(_PLAUSIBLE, _TAIL * scores_B.max())
@@ -189,7 +189,7 @@ def _refine(bins_C: Integers, shares_C: Floats, counts_B: Floats, noise: float, 
     def cap(finer_C: Floats) -> Floats:
         """Neither noise nor values that have wrapped around may add to what the coarser histogram has found."""
         most_B, found_B = (one.reshape(-1, width).sum(axis=1) for one in (shares_C, finer_C))
-        return finer_C * np.repeat(np.minimum(1, most_B / np.maximum(found_B, 1e-100)), width)
+        return np.asarray(finer_C * np.repeat(np.minimum(1, most_B / np.maximum(found_B, 1e-100)), width))
 
     refined_C = cap(refined_C)
     confirmed = refined_C.sum() / total
@@ -244,7 +244,7 @@ def _limit_outliers(values_C: Floats, peaks_C: Floats, least: float, shares_C: F
     """
     low, high = _find_quantiles(values_C, shares_C, [0.2, 0.8])
     limits = np.array([low, high]) + _OUTLYING * (high - low) * np.array([-1, 1])
-    bins_C = (np.arange(len(values_C)) - _FLAGS.size) // _COARSE.width + 1  # the flags come first
+    bins_C = (np.arange(len(values_C)) - FLAGS.size) // COARSE.width + 1  # the flags come first
     for side, is_far_C in enumerate([values_C < limits[0], values_C > limits[1]]):
         if (far_C := shares_C * is_far_C).sum() < least:
             continue

@@ -160,8 +160,8 @@ class AutoTune(Algorithm):
         if self.units is None:
             change_D = (trained.trainable_D - site.received.trainable_D) / np.float32(gain)
             return Contribution(trained, sent, _standardize(layout, tuning, change_D))
-        change_D = np.subtract(trained.trainable_D, site.received.trainable_D, dtype=np.float64)
-        steps_D = undo_precondition(layout, tuning, change_D)
+        exact_D = np.subtract(trained.trainable_D, site.received.trainable_D, dtype=np.float64)
+        steps_D = undo_precondition(layout, tuning, exact_D)
         if self.units == "noise":  # it falls with the batch size, so a larger site counts more without a claimed count
             # The exact level: after division by the rounded one, the upload's norm would show their ratio.
             _, training_noise = _read_noise(extras)

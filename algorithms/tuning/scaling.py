@@ -17,7 +17,7 @@ from ...models.layout import Layout
 from ...models.structure import Layer, find_structure
 from ..interface import ServerRound, Vector
 from ..scaling.comparison import MAX_LISTED, MOST_NOISE
-from ..scaling.histograms import _COARSE, _FINE, _FLAGS, _LOWEST_POWER, NUM_BINS, Mask, list_estimates
+from ..scaling.histograms import COARSE, FINE, FLAGS, LOWEST_POWER, NUM_BINS, Mask, list_estimates
 from .direction import Tuning, apply_centres, view_tensors
 from .initial_head import looks_untrained
 from .statistics import Floats, Scales
@@ -30,7 +30,7 @@ _LEAST_MISFIT = 1.5  # of the initial outputs, in scales of the targets; the bes
 _SIGNIFICANT, _LONGEST_TAIL = 4.5, 64.0  # a bin's least count in deviations, and its largest value in column sizes
 _MOSTLY = 0.75  # of a column's values
 _CUTTING_NOISE = 0.07  # about this much cuts off the tails, which makes a column look narrow
-_POWERS = 4.0 ** (_LOWEST_POWER + np.arange(_COARSE.size // 2))
+_POWERS = 4.0 ** (LOWEST_POWER + np.arange(COARSE.size // 2))
 _VALUES_K = np.concatenate([[0, 1], _POWERS, -_POWERS])  # the flags, and the middles of the coarse bins
 
 
@@ -55,7 +55,7 @@ def fold_scales(
     structure, weights_D = find_structure(layout), round.received_D.astype(np.float64)
     columns, count = estimate_spreads(histograms_E), structure.num_measured - structure.num_targets
     inputs, targets = (
-        Columns(*(one[part] for one in columns)) for part in np.s_[:count, count : structure.num_measured]
+        Columns._make(one[part] for one in columns) for part in np.s_[:count, count : structure.num_measured]
     )
     views, centres = view_tensors(layout, weights_D), {layer: np.zeros(layer.width) for layer in structure.layers}
     scales, changes = {}, []
@@ -85,17 +85,17 @@ def estimate_spreads(histograms_E: Vector | Floats) -> Columns:
     """
     counts_IH = histograms_E.astype(np.float64).reshape(-1, NUM_BINS)
     centres_I, scales_I, *_, noises_I = np.array(list_estimates(counts_IH)).T
-    counts_IK = counts_IH[:, : _COARSE.start + _COARSE.size]
+    counts_IK = counts_IH[:, : COARSE.start + COARSE.size]
     is_real_IK = counts_IK > _SIGNIFICANT * np.quantile(np.abs(counts_IK), 0.8) / 1.28
     is_real_IK &= np.abs(_VALUES_K) <= _LONGEST_TAIL * np.hypot(centres_I, scales_I)[:, None]
-    shares_IK = is_real_IK * np.hstack([_FLAGS.read(counts_IH), _COARSE.read(counts_IH)])
+    shares_IK = is_real_IK * np.hstack([FLAGS.read(counts_IH), COARSE.read(counts_IH)])
     totals_I = np.maximum(shares_IK.sum(axis=1), 1e-100)
     shares_IK /= totals_I[:, None]
     gaps_IK = centres_I[:, None].clip(*np.sort([_VALUES_K / 2, _VALUES_K * 2], axis=0)) - centres_I[:, None]
     distances_IK = np.minimum(2 * np.abs(gaps_IK), np.abs(_VALUES_K - centres_I[:, None]))
     least_I = np.sqrt((shares_IK * distances_IK**2).sum(axis=1))
     # If nearly all values are equal, the estimate may describe the noise beside them.
-    is_flag_I = (_FINE.read(counts_IH).max(axis=1) > _MOSTLY * totals_I) & (4 * scales_I < np.abs(centres_I))
+    is_flag_I = (FINE.read(counts_IH).max(axis=1) > _MOSTLY * totals_I) & (4 * scales_I < np.abs(centres_I))
     least_I = np.maximum(least_I, is_flag_I * np.maximum(1, np.abs(centres_I) / 4))
     least_I = np.maximum(least_I, np.minimum(0.5, (noises_I / _CUTTING_NOISE) ** 4) * np.abs(centres_I))
     is_known_I = (scales_I > 0) & (noises_I < MOST_NOISE)

@@ -104,7 +104,8 @@ class FindFaults(Call[dict[Scope, str]]):
         )
         if fault or not self.tries_defaults:
             return fault
-        plan = resolve(Plan(name="defaults", task=task.name), DEFAULT_MIN_SITES, task.initial(0).layout).plan
+        defaults = Plan.model_validate({"name": "defaults", "task": task.name})
+        plan = resolve(defaults, DEFAULT_MIN_SITES, task.initial(0).layout).plan
         result = try_plan(task, plan, DEFAULT_MIN_SITES, control=control)
         return f"The local trial objects to the default plan. {result.text}" if result.objects else ""
 

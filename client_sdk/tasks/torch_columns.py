@@ -168,7 +168,7 @@ def _add_noise(sum_FH: Floats, event: PoissonSampledGaussian, expected: float) -
 def _open_encoder(task: TorchTask, model: Model, structure: Structure | None = None) -> Iterator[_Encode]:
     """Yield a function that returns a batch's histograms: those that the structure measures, then the layers' own."""
     with ExitStack() as stack:
-        readers = []
+        readers: list[Callable[[Any], list[Floats]]] = []
         if structure is not None and structure.num_measured:
             readers.append(stack.enter_context(open_scale_reader(task, task.load_module(model), structure)).read)
         if model.layout.needs_scale or not readers:

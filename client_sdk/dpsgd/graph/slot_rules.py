@@ -489,7 +489,7 @@ def _map_margin_loss(call: Call) -> Step | None:
         reduce = torch.mean if reduction == _MEAN else torch.sum
         return losses if reduction == _NONE else reduce(losses.view(call.size, rows), 1), *others
 
-    own = {key: _join(call.args[key]) for key in ("self", "target", "is_target") if key in call.args}
+    own: dict[str, Any] = {key: _join(call.args[key]) for key in ("self", "target", "is_target") if key in call.args}
     own |= {key: _join(call.args[key].expand((rows,))) for key in {"grad_output"} & call.args.keys()}
     return Step(compute, (), call.args | own | {"reduction": _NONE})
 

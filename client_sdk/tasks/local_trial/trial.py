@@ -52,7 +52,7 @@ def run_trial(task: TorchTask, plan: Plan, initial: Model, num_sites: int, limit
         work = len(units) if initial.layout.of(Role.FROZEN) else plan.rounds * terms.steps * terms.batch_size
         limit.examples = work / 10
         draws, trained = _hold_out(task, data, units, limit)
-        subset = Subset(data.examples, np.concatenate(trained).tolist())  # type: ignore[arg-type]
+        subset: Subset[object] = Subset(data.examples, np.concatenate(trained).tolist())  # type: ignore[arg-type]
         sample = derive_task(task, train_data=lambda: subset, collate=data.collate, labels=())
         module = task.load_module(fit_own_scale(sample, initial) if initial.layout.needs_scale else initial)
         state = ModelState(module)  # the model function may return the same module every time
