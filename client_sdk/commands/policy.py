@@ -76,6 +76,8 @@ def describe_defences(policy: Policy, home: Path) -> list[str]:
         lines.append(f"each study waits for approval, in the dashboard or with: foedus site studies --home {home}")
     else:
         lines.append("NO approvals: every study that the policy allows starts at once")
+    if policy.accept_code:
+        lines.append("a study may bring its own code, which runs only after you have approved it")
     if "none" in policy.protections:
         lines.append("secure aggregation is NOT required")
     else:

@@ -181,7 +181,7 @@ class PrivacyBudgets:
 
     def check_person(self, task: SiteTask, run: str, training: LocalTraining, control: Control) -> str:
         """Return the refusal of a run's private work if its task lacks a ``person`` that it needs, or else ""."""
-        if isinstance(task, IsolatedTask) and task.is_proposed:
+        if isinstance(task, IsolatedTask) and task.is_proposed and not task.is_trial:  # its people are synthetic
             uses = self.ledger.chain.entries().list_totals(self.policy.dataset_of(task.name))
             if refusal := check_same_person(task, training, uses, control):
                 return refusal

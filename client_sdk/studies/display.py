@@ -153,6 +153,8 @@ def describe_source(study: Study) -> list[str]:
         lines.append(
             "None of this code has run here. Once you approve it, it can do anything that the site's account can."
         )
+    if study.is_verified and not code.is_approved:
+        lines.append(f"It is signed by {' or '.join(dict.fromkeys((study.submitter, *study.changed_by)))}.")
     lines.append(f"The task is {code.entry}{f'({code.signature})' * bool(code.signature)}.")
     if code.arguments:
         lines.append(f"This site's arguments ({', '.join(code.arguments)}) are in site.toml.")

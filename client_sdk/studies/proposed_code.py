@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import os
 import sys
 from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass, replace
@@ -34,7 +35,7 @@ def attach_code(
     """Return a run's proposal with the version of its task, unless the site has its own code for that.
 
     It is the latest one in the statements, if the site has verified them and knows no newer ones. Otherwise the run
-    keeps its version. Only an evaluation may bring none.
+    keeps its version, and the names of those who may have signed it. Only an evaluation may bring none.
     """
     plan = read_terms(proposal).plan
     if not policy.accept_code or plan is None or plan.task == TABULAR_TASK:
@@ -51,6 +52,9 @@ def attach_code(
         versions += map(store.save, list_sources(chain)[-1:])
         if not versions and not plan.trains:
             versions = _list_for_model(store.list_approved(plan.task), message.model_sha256, histories)
+    elif versions:
+        names = (name for one in (*earlier, proposal) if one.is_signed for name in one.changed_by.split())
+        proposal = replace(proposal, changed_by=" ".join(dict.fromkeys(names)))
     return replace(proposal, code_sha256=versions[-1].sha256, task_entry=versions[-1].entry) if versions else proposal
 
 
@@ -138,11 +142,14 @@ def _list_files(source: TaskSource) -> dict[str, SourceFile]:
 
 
 def _list_packages(source: TaskSource) -> tuple[str, ...]:
-    imported: set[str] = set()
+    imported, folders = set[str](), {"."}
     for name, text in source.files.items():
         module = name.removesuffix(".py").removesuffix("/__init__").replace("/", ".")
-        imported |= scan_imports(text.encode(), Path(name), module).modules
-    local = {part.removesuffix(".py") for name in source.files for part in name.split("/")}
+        found = scan_imports(text.encode(), Path(name), module)
+        imported, folders = imported | found.modules, folders | set(map(os.path.normpath, found.folders))
+    local = {
+        path.stem for file in map(Path, source.files) for path in (file, *file.parents) if str(path.parent) in folders
+    }
     return tuple(sorted({name.partition(".")[0] for name in imported} - local - sys.stdlib_module_names - {""}))
 
 

@@ -11,9 +11,11 @@ from ...privacy.submitters.source import TaskSource
 from .scan import parse_source, scan_imports
 from .snapshot import read_code
 
-# Private keys, a password in a URL, and the tokens of Hugging Face, GitHub and AWS.
+# Private keys, a password in a URL, the tokens of Hugging Face, GitHub and AWS, and a string that is named as a secret.
 _SECRET = re.compile(
     rb"PRIVATE KEY-----|://[^\s/:@{}]+:[^\s/@{}%$]+@|\b(hf_[A-Za-z0-9]{30}|gh[opsu]_\w{30}|github_pat_\w{30}|AKIA[A-Z0-9]{16})"
+    rb"""|(?i:passw(or)?d|secret|(api|secret|access)_?key|(api|auth|access)_token)"""
+    rb"""["']? *(: *str *=|[=:]) *["'][^\s"'{$]+["']"""
 )
 
 

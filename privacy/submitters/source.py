@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import codecs
 import hashlib
 import os
 import re
@@ -53,6 +54,8 @@ class TaskSource(Settings):
         for name, text in self.files.items():
             if not _PATH.fullmatch(name):
                 raise ValueError(f"{name!r:.80} is not a .py file with a plain ASCII name inside the task's folder")
+            if re.search("\r(?!\n)", text):  # Python ends a comment there, but a page shows one line
+                raise ValueError(f"{name} has a carriage return without a line feed")
             if not _runs_as_shown(text):
                 raise ValueError(f"{name} is not UTF-8 text, or declares another encoding")
         return self
@@ -67,6 +70,6 @@ def hash_code(entry_sha256: str, imported: Iterable[tuple[str, str]]) -> str:
 def _runs_as_shown(text: str) -> bool:
     """Return whether Python reads the same characters as a reviewer. An encoding such as UTF-7 can hide code."""
     with suppress(SyntaxError):
-        lines = iter(text.encode().splitlines(keepends=True))  # Python also ends a line at a lone carriage return
-        return "\0" not in text and tokenize.detect_encoding(lines.__next__)[0] in ("utf-8", "utf-8-sig")
+        encoding, _ = tokenize.detect_encoding(iter(text.encode().splitlines(keepends=True)).__next__)
+        return "\0" not in text and codecs.lookup(encoding).name in ("utf-8", "utf-8-sig")
     return False

@@ -112,7 +112,7 @@ def submit(
         )
         return
     try:
-        code = _pack_code(task, as_json)
+        code = _pack_code(task)
     except ConfigError as error:
         code = None
         print_warning(f"the code is not sent, so each site must install it: {error}; {error.hint}".rstrip("; "))
@@ -321,7 +321,7 @@ def amend(
     """
     if not (added or removed or quorum or task) and all(value is None for value in limits.values()):
         raise click.UsageError("pass at least one change, such as --remove-site NAME or --quorum N")
-    client, source = open_client(operator), _pack_code(task, as_json)
+    client, source = open_client(operator), _pack_code(task)
     amended = client.amend(
         id, add_sites=added, remove_sites=removed, quorum=quorum, source=source, warn=lambda _: None, **limits
     )
@@ -453,13 +453,12 @@ def _select_model(
     return task
 
 
-def _pack_code(entry: str | None, as_json: bool) -> TaskSource | None:
+def _pack_code(entry: str | None) -> TaskSource | None:
     """Read the source of a task, if one is named, and say which files will leave this machine."""
     if entry is None:
         return None
     source: TaskSource = click.get_current_context().obj.pack(entry)
-    if not as_json:
-        echo(f"sending the code {source.sha256[:12]}: {', '.join(source.files)}", err=True)
+    echo(f"sending the code {source.sha256[:12]} to the server and the sites: {', '.join(source.files)}", err=True)
     return source
 
 

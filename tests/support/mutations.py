@@ -367,6 +367,12 @@ MUTATIONS = {
         "not _PATH.fullmatch(name)",
         "False",
     ),
+    "signer-of-the-code-hidden": Mutation(
+        "proposed_code.attach_code",
+        "test_the_server_cannot_hide_who_has_signed_the_code",
+        "(*earlier, proposal)",
+        "(proposal,)",
+    ),
     "new-version-drops-the-person": Mutation(
         "person_check.check_same_person", "test_a_new_version_cannot_change_what_identifies_a_person"
     ),

@@ -22,13 +22,14 @@ from foedus.client_sdk.storage.outbox import Outbox
 from foedus.client_sdk.studies.decisions import approve_study
 from foedus.client_sdk.studies.overview import StudyReader
 from foedus.client_sdk.studies.proposed_code import use_run_code
-from foedus.client_sdk.task_source.versions import load_config
+from foedus.client_sdk.task_source.versions import VersionStore, load_config
 from foedus.client_sdk.tasks.entry import load_task
 from foedus.client_sdk.trainer.call import NO_CONTROL
 from foedus.core.clock import SystemClock
 from foedus.core.configuration import load, validate
 from foedus.errors import ConfigError, FoedusError, NotFound
 from foedus.plan import LocalTraining, Plan
+from foedus.planning.resolver import resolve
 from foedus.privacy.events import Gaussian
 from foedus.privacy.pki import certificates
 from foedus.privacy.submitters.roster import create_submitter_roster
@@ -81,24 +82,26 @@ class Site:
         home.roster_key.write_text(roster_key.public_key().public_bytes_raw().hex())
         home.config.write_text('name = "north"\nfederation = "hearts"\nserver = "127.0.0.1:1"\n')
         home.policy.write_text(POLICY)
-        self.roster = create_submitter_roster(roster_key, "hearts", 1, {"ada": certificates.key_sha256(self.ada)})
+        self.roster = create_submitter_roster(
+            roster_key, "hearts", 1, dict.fromkeys(("ada", "bob"), certificates.key_sha256(self.ada))
+        )
         config = load(SiteConfig, home.config)
         self.tasks, self.outbox = TaskVersions({}, home.path, config), Outbox.open(home.outbox, SystemClock())
         self.budgets = PrivacyBudgets(home, "hearts", open_ledger(home, config.ledger))
         self.assessor = Assessor("north", self.tasks, self.budgets, self.outbox)
         self.plan_json = validate(Plan, PLAN, "a test").model_dump_json()
 
-    def sign(self, run, label, *, entry="task.py:make", person=None, more="", key=None):
+    def sign(self, run, label, *, entry="task.py:make", person=None, more="", key=None, by="ada", files=()):
         """Return a run's statements with one more, which submits or amends it."""
         chain, text = self.chains.get(run, []), TASK.format(trace=str(self.trace), label=label, person=person) + more
         statement = Statement(
             federation="hearts",
             study=run,
-            submitter="ada",
+            submitter=by,
             signed_at=time.time(),
             request=AmendRequest() if chain else RunRequest(plan_json=self.plan_json),
             previous=chain[-1].digest if chain else "",
-            source=TaskSource(entry=entry, files={"task.py": text}),
+            source=TaskSource(entry=entry, files={"task.py": text, **dict(files)}),
         )
         return [*chain, sign_statement(statement, key or self.ada)]
 
@@ -233,6 +236,15 @@ def test_the_server_cannot_undo_a_fix(site):
     assert site.find(A).code_sha256 == site.chains[A][1].statement.source.sha256
 
 
+def test_the_server_cannot_hide_who_has_signed_the_code(site):
+    site.home.policy.write_text(f'{POLICY}submitters = ["ada"]\n')
+    site.propose(A, "first")
+    site.propose(A, "second", by="bob")
+    site.send(A, site.chains[A][:1])
+    assert "It is signed by ada or bob." in load_templates().get_template("code.html").render(study=site.find(A))
+    assert "policy/submitters" in [one.rule for one in site.review().objections]
+
+
 @pytest.mark.parametrize("pattern", ["approved/*/task.py", "studies/code/*.json"])
 def test_code_that_was_altered_on_disk_never_runs(site, pattern):
     site.propose(A, "first")
@@ -299,6 +311,30 @@ def test_a_new_version_cannot_change_what_identifies_a_person(site, person):
     assert "“patient” identifies" in check_person(site)
 
 
+@pytest.mark.slow
+def test_a_trial_run_needs_approved_code_and_keeps_what_identifies_a_person(site):
+    keys = PLAN | {"trial": True, "privacy": {"target_epsilon": 2}, "training": {"steps": 1}}
+    site.plan_json = resolve(Plan(**keys), 3).plan.model_dump_json()
+    more = """
+import foedus, torch
+
+def make():
+    rows = torch.utils.data.TensorDataset(torch.randn(200, 8), torch.arange(200) % 2)
+    rows.patient = [index // 2 for index in range(200)]
+    loss = lambda model, batch: torch.nn.functional.cross_entropy(model(batch[0]), batch[1])
+    model = lambda: torch.nn.Linear(8, 2)
+    return foedus.TorchTask(name="toy", model=model, loss=loss, train_data=lambda: rows, person="patient")
+"""
+    site.propose(A, "first", more=more)
+    assert [one.rule for one in site.review().objections] == ["policy/code"]
+    assert not site.list_imported()
+    site.approve(A)
+    assert site.review().objections == ()
+    assert "“patient”" in VersionStore(site.home.path).read_person("toy")
+    charge_per_person(site)
+    assert site.review().objections == ()
+
+
 def test_a_new_task_cannot_weaken_a_budget_that_protects_people(site):
     charge_per_person(site)
     site.propose(A, "first", person=False)
@@ -325,8 +361,14 @@ def test_a_site_can_refuse_code_or_keep_its_own(site, own):
     assert not (site.home.path / "studies" / "code").exists()
 
 
+def test_a_submodule_does_not_hide_the_package_of_the_same_name(site):
+    more = "import sys, nets.absent\nsys.path.insert(0, 'lib')\nimport helper\n"
+    site.propose(A, "first", more=more, files={"nets/absent.py": "import absent", "lib/helper.py": ""})
+    assert site.find(A).code.missing_packages == ("absent",)
+
+
 def test_source_is_shown_as_text_with_its_packages(site):
-    site.propose(A, "first", more="import absent_library.part\n# <img src=x> \u202e\u200d\u3164\u00a0\x1b[2K\rx = 1\n")
+    site.propose(A, "first", more="import absent_library.part\n# <img src=x> \u202e\u200d\u3164\u00a0\x1b[2K\fx = 1\n")
     study = site.find(A)
     assert (study.code.packages, study.code.missing_packages) == (
         ("absent_library", "foedus", "numpy"),
@@ -335,7 +377,7 @@ def test_source_is_shown_as_text_with_its_packages(site):
     page = load_templates().get_template("code.html").render(study=study)
     printed = CliRunner().invoke(site_command, ["studies", "show", A, "--home", str(site.home.path)]).output
     for text in (page, printed):
-        assert "⟨U+202E⟩⟨U+200D⟩⟨U+3164⟩⟨U+00A0⟩⟨U+001B⟩[2K⟨U+000D⟩x = 1" in text
+        assert "⟨U+202E⟩⟨U+200D⟩⟨U+3164⟩⟨U+00A0⟩⟨U+001B⟩[2K⟨U+000C⟩x = 1" in text
         assert "This machine lacks absent_library" in text
     assert "<img" not in page
     with pytest.raises(ConfigError, match="absent_library"):

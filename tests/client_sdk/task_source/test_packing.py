@@ -16,7 +16,7 @@ def folder(tmp_path, monkeypatch):
     return tmp_path / "study"
 
 
-@pytest.mark.parametrize("start", [b"", b"\xef\xbb\xbf", b"# -*- coding: utf-8 -*-\r\n"])
+@pytest.mark.parametrize("start", [b"", b"\xef\xbb\xbf", b"# -*- coding: utf-8 -*-\r\n", b"# coding=utf8\n"])
 def test_only_imported_modules_travel_and_keep_their_digest(folder, tmp_path, start):
     files = {
         "task.py": start + "import json, importlib  # für alle\r\nimportlib.import_module(f'nets.{input()}')".encode(),
@@ -43,6 +43,9 @@ def test_only_imported_modules_travel_and_keep_their_digest(folder, tmp_path, st
         ("import importlib\nimportlib.import_module(input())", "may be any script"),
         (f"\nTOKEN = 'hf_{'x' * 34}'", "line 2 .* a token"),
         ("URL = 'postgresql://reader:letmein@localhost/db'", "a password"),
+        ("DB_PASSWORD = 'letmein'", "a password"),
+        ("client = dict(api_key='letmein')", "a password"),
+        ("settings = {'secret': 'letmein'}", "a password"),
         ("def broken(:", "not valid Python"),
         ("#" * (MAX_BYTES + 1), "the limits are"),
     ],
@@ -57,6 +60,16 @@ def test_code_that_must_not_travel_is_named(folder, text, message):
         pack_source("task.py:make")
 
 
+def test_code_that_only_mentions_a_secret_travels(folder):
+    text = """
+import os
+def make(password="", api_key=None, pad_token="[PAD]"):
+    return dict(password=os.environ["DB_PASSWORD"], secret=f"{password}", is_empty=password == "-")
+"""
+    (folder / "task.py").write_text(text)
+    assert pack_source("task.py:make").files == {"task.py": text}
+
+
 @pytest.mark.parametrize(
     "files",
     [
@@ -65,6 +78,7 @@ def test_code_that_must_not_travel_is_named(folder, text, message):
         {"task.py": "# coding: utf-7\n# +AAo-print(1)"},
         {"task.py": "#\r# coding: unicode_escape\n# \\nprint(1)"},
         {"task.py": "\0"},
+        {"task.py": "# a comment\rprint(1)\n"},
         {f"m{number}.py": "" for number in range(MAX_FILES)},
     ],
 )
