@@ -63,7 +63,9 @@ def test_a_study_needs_neither_a_model_file_nor_an_id(client):
 def test_a_submission_prints_one_summary_and_only_warnings(client, flag):
     write_plan("summary", 'evaluation.metric = "auc"\naggregator.name = "median"\ncohort.minimum = 2')
     output = invoke(f"{SUBMIT} {flag}").output
-    created = json.loads(invoke(f"{SUBMIT} --json").output)["data"]
+    result = invoke(f"{SUBMIT} --json")
+    created = json.loads(result.stdout)["data"]
+    assert "sending the code" in result.stderr
     assert output.count(format_summary(client.wait(created["id"]))) == 1
     assert {notice["level"] for notice in created["notices"]} == {"info", "warning"}
     for notice in created["notices"]:
