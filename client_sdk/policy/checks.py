@@ -134,17 +134,22 @@ def list_task_objections(policy: Policy, request: WorkRequest) -> list[Objection
     return objections
 
 
+def _refuse_unapproved(policy: Policy, task: str) -> PolicyRefusal | None:
+    if policy.accept_code and task != TABULAR_TASK:
+        reason, fix = f"the site has not approved this code for task {task}", "it decides with 'foedus site studies'"
+        return to_refusal([Objection("policy/code", reason, "accept_code", fix, "approval")])
+    return _refuse("policy/task", f"the site's policy does not allow the task {task}", "tasks")
+
+
 def check_code(policy: Policy, task: str, code_sha256: str) -> PolicyRefusal | None:
     """Check whether a version of a task's code may run. Return None if allowed."""
     allowed = policy.tasks.get(task)
-    if allowed is not None and allowed.allows(code_sha256):
+    if allowed is None:
+        return _refuse_unapproved(policy, task)
+    if allowed.allows(code_sha256):
         return None
-    is_proposed = allowed is None or allowed.code_sha256 == PROPOSED
-    if is_proposed and policy.accept_code and task != TABULAR_TASK:
-        reason, fix = f"the site has not approved this code for task {task}", "it decides with 'foedus site studies'"
-        return to_refusal([Objection("policy/code", reason, "accept_code", fix, "approval")])
-    if allowed is None or is_proposed:
-        return _refuse("policy/task", f"the site's policy does not allow the task {task}", "tasks")
+    if allowed.code_sha256 == PROPOSED:
+        return _refuse_unapproved(policy, task)
     reason = (
         f"the code of task {task} changed since the site allowed it: its digest is {code_sha256[:12]}…, allowed is "
         f"{allowed.code_sha256[:12]}…"

@@ -92,7 +92,9 @@ def require_unchanged(study: Study, sha256: str, revision: str | None = None) ->
         raise ConfigError(f"study {study.id} cannot be approved, because the site has no readable plan for it")
     if "approve" not in study.actions:
         raise ConfigError(f"study {study.id} has ended ({study.outcome}), so it cannot be approved")
-    if len(sha256) < MIN_DIGEST_LENGTH or not study.sha256.startswith(sha256.lower()):
+    if len(sha256) < MIN_DIGEST_LENGTH:
+        raise _make_changed_error(study.id, sha256)
+    if not study.sha256.startswith(sha256.lower()):
         raise _make_changed_error(study.id, sha256)
     if revision not in (None, study.revision):
         raise ConfigError(f"study {study.id} has had another decision since it was shown", hint="review it again")

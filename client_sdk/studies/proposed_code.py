@@ -47,7 +47,7 @@ def attach_code(
     history = histories.by_run.get(proposal.run) or History(proposal.run)
     earlier = [one for one in history.proposals if (one.run, one.task) == (proposal.run, plan.task)]
     versions = [one.code for one in earlier if one.code]
-    if proposal.is_signed and all(one.signed_at <= proposal.signed_at for one in earlier if one.is_signed):
+    if _may_bring_code(proposal, earlier):
         chain = map(SignedStatement.from_bytes, decode_bundle(message.signatures)[1])
         versions += map(store.save, list_sources(chain)[-1:])
         if not versions and not plan.trains:
@@ -56,6 +56,12 @@ def attach_code(
         names = (name for one in (*earlier, proposal) if one.is_signed for name in one.changed_by.split())
         proposal = replace(proposal, changed_by=" ".join(dict.fromkeys(names)))
     return replace(proposal, code_sha256=versions[-1].sha256, task_entry=versions[-1].entry) if versions else proposal
+
+
+def _may_bring_code(proposal: Proposal, earlier: list[Proposal]) -> bool:
+    if not proposal.is_signed:
+        return False
+    return all(one.signed_at <= proposal.signed_at for one in earlier if one.is_signed)
 
 
 def _list_for_model(approved: list[Version], model_sha256: str, histories: Histories) -> list[Version]:

@@ -347,10 +347,10 @@ MUTATIONS = {
         "True",
     ),
     "unverified-code-accepted": Mutation(
-        "proposed_code.attach_code", "test_the_server_cannot_substitute_code", "proposal.is_signed and", ""
+        "_may_bring_code", "test_the_server_cannot_substitute_code", "not proposal.is_signed", "False"
     ),
     "server-undoes-a-fix": Mutation(
-        "proposed_code.attach_code", "test_the_server_cannot_undo_a_fix", "one.signed_at <= proposal.signed_at", "True"
+        "_may_bring_code", "test_the_server_cannot_undo_a_fix", "one.signed_at <= proposal.signed_at", "True"
     ),
     "unseen-code-unpacked": Mutation(
         "decisions.require_unchanged", "test_an_approval_covers_only_the_version_that_was_shown"
