@@ -347,10 +347,10 @@ MUTATIONS = {
         "True",
     ),
     "unverified-code-accepted": Mutation(
-        "proposed_code.attach_code", "test_the_server_cannot_substitute_code", "proposal.is_signed and", ""
+        "_may_bring_code", "test_the_server_cannot_substitute_code", "not proposal.is_signed", "False"
     ),
     "server-undoes-a-fix": Mutation(
-        "proposed_code.attach_code", "test_the_server_cannot_undo_a_fix", "one.signed_at <= proposal.signed_at", "True"
+        "_may_bring_code", "test_the_server_cannot_undo_a_fix", "one.signed_at <= proposal.signed_at", "True"
     ),
     "unseen-code-unpacked": Mutation(
         "decisions.require_unchanged", "test_an_approval_covers_only_the_version_that_was_shown"
@@ -366,6 +366,12 @@ MUTATIONS = {
         "test_a_source_stays_in_its_folder_and_runs_as_shown",
         "not _PATH.fullmatch(name)",
         "False",
+    ),
+    "signer-of-the-code-hidden": Mutation(
+        "proposed_code.attach_code",
+        "test_the_server_cannot_hide_who_has_signed_the_code",
+        "(*earlier, proposal)",
+        "(proposal,)",
     ),
     "new-version-drops-the-person": Mutation(
         "person_check.check_same_person", "test_a_new_version_cannot_change_what_identifies_a_person"
