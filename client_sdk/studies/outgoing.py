@@ -151,6 +151,7 @@ DOUBTS = _exact("findings of a trial on synthetic values that have the shapes of
 APPROVAL = _exact("whether and when the site approves, which a trial on its records can influence", When.DP_SGD)
 DROWNING = _exact("whether the site has too few records to train all of a large network", When.TUNED)
 ROUNDED_SIZE = _exact("the number of training records or people, rounded up by at most 14%", When.DP_SGD)
+SHAPES = _exact("in a trial run, the usual shapes of the records and about how many a person has", When.DP_SGD)
 STRUCTURE = _exact("the model structure, which can show the size of a vocabulary")
 NUMBERING = _exact("whether the site's class names match the run's, or are as many as the model's outputs")
 
@@ -186,7 +187,7 @@ FIELDS: tuple[tuple[str, str, Topic], ...] = (
     ("StudyReview", "notes", SETUP),
     ("StudyReview", "warnings structure", (*STRUCTURE, *DOUBTS)),
     ("StudyReview", "training_seconds", TIMING),
-    ("StudyReview", "training_size", ROUNDED_SIZE),
+    ("StudyReview", "training_size", (*ROUNDED_SIZE, *SHAPES)),
     ("LayerReport", "head", (*STRUCTURE, *DOUBTS)),
     ("LayerReport", "is_drowned", DROWNING),
     ("StudyDecision", "run sha256", CONTROL),
