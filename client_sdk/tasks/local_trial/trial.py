@@ -128,6 +128,8 @@ class _Comparison:
         kept = "none" if share < 0.05 else "all" if share >= 0.95 else f"about {round(share, 1):.0%}"
         text = f"On your records, this plan keeps {kept} of what ordinary training gains"
         if noisy.round < rounds:
+            if share < 0.5:  # a sound plan has often learned little by then
+                raise OutOfTime
             return TrialResult(f"{text}, after {noisy.round} of its {rounds} rounds.", share)
         if not reference.loses_most(noisy.losses_M):
             return TrialResult(f"{text}." + " They are too few to be sure." * (share < 0.5), share)
