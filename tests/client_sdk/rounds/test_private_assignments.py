@@ -88,7 +88,7 @@ async def test_buffers_that_a_round_without_noise_left_here_enter_no_other(tmp_p
         order(privacy), work=Work("a" * 12, 2, Phase.TRAIN), layout_sha256=layout.digest, local_buffers=True
     )
     home = SimpleNamespace(models=tmp_path, checkpoints=tmp_path, received=tmp_path / "received")
-    task = SimpleNamespace(task=SimpleNamespace(layout=lambda: layout), base_state="")
+    task = SimpleNamespace(task=SimpleNamespace(layout=lambda: layout), base_state="", is_trial=False)
     got = await fetching.fetch_model(Job(second), task, home, None, None)
     assert got.read().buffers_B.tolist() == [mean]
 

@@ -73,6 +73,7 @@ def fed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
         needs_scale=False,
         num_columns=0,
         with_needs_scale=lambda _: fed.layout(),
+        with_structure=lambda _: fed.layout(),
     )
     fed.protections = {"none": lambda: PlainProtection(fed)}
     return fed

@@ -20,7 +20,12 @@ from foedus.server.storage.records import RoundState
 
 WORK = Work("spring", 3, Phase.TRAIN)
 LAYOUT = SimpleNamespace(
-    digest="0" * 64, update_bytes=1000, needs_scale=False, num_columns=0, with_needs_scale=lambda _: LAYOUT
+    digest="0" * 64,
+    update_bytes=1000,
+    needs_scale=False,
+    num_columns=0,
+    with_needs_scale=lambda _: LAYOUT,
+    with_structure=lambda _: LAYOUT,
 )
 
 

@@ -47,7 +47,7 @@ def test_ranks_try_a_model_on_the_same_batch_though_the_site_draws_where_it_load
 def test_rank_without_a_gpu_is_rejected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, local_rank: int) -> None:
     (tmp_path / "code.py").write_text(ON_A_GPU)
     entry = TaskEntry(entry="code.py:task")
-    job = SimpleNamespace(code_sha256=code_sha256(entry.entry, tmp_path))
+    job = SimpleNamespace(code_sha256=code_sha256(entry.entry, tmp_path), imitation=None)
     rank: Any = SimpleNamespace(
         local=SimpleNamespace(entry=entry, base_folder=tmp_path, job=job), env=SimpleNamespace(local_rank=local_rank)
     )
