@@ -132,11 +132,13 @@ def approve(
     from ..diagnostics.study_trial import require_no_objection
     from ..studies.decisions import approve_study, choose_epsilon, require_affordable
     from ..studies.display import format_decision, format_epsilon
+    from ..task_source.versions import use_version
 
     reader = _open_studies(home)
     site_home, found = reader.home, _review(reader, study)
     require_affordable(found)
     values, is_interactive = dict(map(parse_parameter, arguments)), digest is None
+    tries_first = not (found.has_new_code or values)
 
     def try_task() -> None:
         compare_again(site_home, found.id, found.task)
@@ -144,19 +146,19 @@ def approve(
             announce(f"loading the task {escape(found.task)} to try its loss on this site's records")
             require_sound_records(site_home, found)
         result = _add_trial(site_home, found, is_quiet=as_json, repeats_objection=True).local_trial
-        if result and not is_interactive:
+        if result and result.objects and is_interactive:
+            click.confirm(f"\n{escape(result.text)}\nOverrule the local trial?", abort=True, err=True)
+        elif result:
             require_no_objection(result, "approve without --digest")
-        elif result and result.objects:
-            click.confirm(f"\n{result.text}\nOverrule the local trial?", abort=True, err=True)
-        elif result and found.code is not None:
-            announce(result.text)
+            if not tries_first:  # the summary came too early to show it
+                echo(escape(result.text), err=True)
 
-    if found.code is None:
-        with divert_output():
+    if found.code is not None:
+        require_arguments(found.code, values)
+    if tries_first:
+        with divert_output(), use_version(found.task, found.code.version if found.code else None):
             try_task()
         found = _review(reader, found.id)
-    else:
-        require_arguments(found.code, values)
     revision = None
     if digest is None:
         share = choose_epsilon(found, epsilon)
@@ -171,7 +173,7 @@ def approve(
         digest, revision = found.sha256, found.revision
         accept_exposure = bool(found.exposures)
     with divert_output(), approve_code(reader, found, digest, revision, values):
-        if found.code is not None:
+        if not tries_first:
             try_task()
         decision = approve_study(
             site_home,

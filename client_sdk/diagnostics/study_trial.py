@@ -22,11 +22,12 @@ from ..trainer.local_trial import RunLocalTrial
 
 
 def awaits_trial(study: Study) -> bool:
-    """Return whether a study would begin to spend budget on DP-SGD if it were approved."""
+    """Return whether a study would begin to spend budget on DP-SGD, or admit new code for it, if it were approved."""
     plan = study.basis.terms.plan
-    if plan is None or study.kind != "training" or plan.trial or not plan.trains or plan.example_privacy is None:
+    if plan is None or study.kind != "training" or not plan.trains or plan.example_privacy is None:
         return False
-    return "approve" in study.actions and study.state != "running" and not study.spent_epsilon
+    begins = not plan.trial and study.state != "running" and not study.spent_epsilon
+    return "approve" in study.actions and (begins or study.has_new_code)
 
 
 def try_study(

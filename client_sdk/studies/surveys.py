@@ -105,7 +105,7 @@ class SurveyStore:
     def _locate_trial(self, plan: Plan, num_sites: int, code_sha256: str) -> Path:
         survey = self.read(plan.task, code_sha256) or DataSurvey()
         key = plan.model_dump_json(include=_TRIED_KEYS), plan.cohort.count, num_sites, code_sha256, survey.num_records
-        return self._locate(hashlib.sha256(repr(key).encode()).hexdigest()[:32], "trial")
+        return self._locate(hashlib.sha256(repr(key).encode()).hexdigest()[:32], "", "trial")
 
     def read_rules(self, policy: Policy, task: str) -> DataRules:
         """Return the rules under which a task's code runs."""

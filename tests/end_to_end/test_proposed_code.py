@@ -1,11 +1,14 @@
 """A study brings its code to real sites that have joined without a task, and gets a fix while it runs."""
 
+import json
 import os
 import re
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import torch
 from browser import open_page
+from dashboards import Dashboard
 from foedus.client_sdk.diagnostics.pages.app import serve_site_dashboard
 from foedus.client_sdk.studies.overview import list_studies
 from foedus.client_sdk.task_source.versions import VersionStore
@@ -126,6 +129,96 @@ def test_a_fix_takes_one_command_and_one_decision_per_site(tmp_path):
         store.approve("risk", third)
         study.run("site", "adapt", run, "--home", "north")
         assert list_imports("north") == [second]
+
+
+async def approve_on_page(home, run, **fields):
+    """Open a study and approve it. Return the page before that, the answer, and the page afterwards."""
+    study = find_study(home, run)
+    form = {"study": run, "action": "approve", "revision": study.revision, "sha256": study.sha256} | fields
+    async with serve_site_dashboard(home) as link:
+        page, route = Dashboard(link), f"studies/{run}?seen={study.sha256}"
+        headers = {"Content-Type": "application/json", "Origin": f"http://127.0.0.1:{page.port}"}
+        before = await page.read(route)
+        *_, answer = await page.request("/decide", "POST", json.dumps(form), **headers)
+        return before, answer, await page.read(route)
+
+
+async def test_a_trial_run_brings_the_code_and_each_approval_tries_its_version(tmp_path, local_trial):
+    imports, keeps, box = tmp_path / "imports", "On your records, this plan keeps", "Overrule the local trial"
+    with proposing(tmp_path) as study:
+        (study.project / "parts").mkdir()
+        (study.project / "task.py").write_text(TASK.replace("IMPORTS", repr(str(imports))))
+        (study.project / "parts" / "data.py").write_text(DATA)
+        plan = PLAN + "rounds = 4\nprivacy.target_epsilon = 6\n"
+        (study.project / "plan.toml").write_text(plan)
+        for site in SIZES:
+            study.join(site)
+        study.start()
+        client, (north, _, east) = study.federation.client, study.homes.values()
+
+        words = "run", "submit", "plan.toml", "--task", "task.py:make_task", "--trial", *study.operator
+        with ThreadPoolExecutor() as pool:
+            submitted = pool.submit(study.run, *words)
+            try:
+                (trial,) = (one.id for one in until(client.runs))
+                first = study.await_code("north", trial).code_sha256
+                assert "/approved/" not in imports.read_text()
+                assert keeps in study.approve("north", trial, "--with", "size=1500")
+                assert "local trial" in study.approve("south", trial, "--with", "size=100")
+                study.await_code("east", trial)
+                before, answer, after = await approve_on_page(east, trial, arguments="size=700")
+                assert ("Running on your records" in before, answer, keeps in after) == (False, "approved", True)
+                assert "run finished: trial run" in submitted.result(600).stdout
+            finally:
+                if not submitted.done():
+                    client.stop(client.runs()[0])
+        for home in study.homes.values():
+            assert (list_charges(home), len(find_study(home, trial).decisions)) == ([], 1)
+
+        # A second version comes with a plan that cannot learn.
+        (study.project / "parts" / "data.py").write_text(DATA + "# second\n")
+        (study.project / "plan.toml").write_text(plan + "training = { steps = 2, learning_rate = 1e-6 }\n")
+        frozen = study.submit()
+        shown = study.await_code("north", frozen)
+        imports.write_text("")
+        approve = "site", "studies", "approve", frozen, "--home", "north"
+        assert "Will it learn" not in study.run("site", "studies", "show", frozen, "--home", "north").stdout
+        study.run(*approve, answer="n\n", fails=True)
+        assert not imports.read_text()
+        assert "local trial objects" in study.run(*approve, "--digest", shown.sha256, fails=True).stderr
+        assert box in study.run(*approve, answer="y\nn\n", fails=True).stderr
+        study.await_code("east", frozen)
+        before, answer, after = await approve_on_page(east, frozen)
+        assert (box in before, "tick its box" in answer, box in after) == (False, True, True)
+        assert set(re.findall(r"/approved/(\w+)/", imports.read_text())) == {shown.code_sha256}
+        for home in (north, east):
+            assert find_study(home, frozen).has_new_code
+            assert not find_study(home, frozen).decisions
+        study.run(*approve, answer="y\ny\n")
+        assert (await approve_on_page(east, frozen, overrule="yes"))[1] == "approved"
+        assert not any(find_study(home, frozen).has_new_code for home in (north, east))
+        client.stop(frozen)
+
+        # The real run has the first version, which is no longer the latest.
+        (study.project / "parts" / "data.py").write_text(DATA)
+        (study.project / "plan.toml").write_text(plan)
+        run = study.submit()
+        imports.write_text("")
+        for site, home in study.homes.items():
+            assert not find_study(home, run).has_new_code
+            asked = study.run("site", "studies", "approve", run, "--home", site, answer="y\n").stderr
+            assert "Will it learn?" in asked.partition("Approve this study with")[0]
+        finished = settle(client, run, 600)
+        assert finished.state == "finished", finished.reason
+        assert all(list_versions(home, run) == [first] for home in study.homes.values())
+
+        evaluation = json.loads(study.run("run", "evaluate", run, *study.operator, "--json").stdout)["data"]["id"]
+        for site, home in study.homes.items():
+            assert find_study(home, evaluation).code_sha256 == first
+            study.run("site", "studies", "approve", evaluation, "--home", site, answer="y\n")
+        evaluated = settle(client, evaluation, 600)
+        assert evaluated.state == "finished", evaluated.reason
+        assert set(re.findall(r"/approved/(\w+)/", imports.read_text())) == {first}
 
 
 def test_a_fix_resumes_a_run_that_its_code_has_failed(tmp_path):

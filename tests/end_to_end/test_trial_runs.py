@@ -3,6 +3,7 @@
 import subprocess
 import sys
 from dataclasses import replace
+from types import SimpleNamespace
 
 import foedus
 import pytest
@@ -10,7 +11,6 @@ import torch
 from foedus.client_sdk.config.cluster import ParallelLayout
 from foedus.client_sdk.connection.results import fetch_site_model
 from foedus.client_sdk.connection.reviewer.assessment import Assessor
-from foedus.client_sdk.dpsgd.ranks import Ranks
 from foedus.client_sdk.losses import ClassificationLoss
 from foedus.client_sdk.studies.record import StudyRecord
 from foedus.errors import BudgetExhausted, ConfigError, NotFound, RunStateError
@@ -143,8 +143,7 @@ def make_notes_task(size=100, *, is_other=False):
 
 
 def test_the_messages_of_a_trial_run_do_not_depend_on_the_records(tmp_path, monkeypatch):
-    monkeypatch.setattr(Ranks, "draw_secret", lambda _: bytes(32))
-    monkeypatch.setattr(gaussian, "fresh_secret", lambda: bytes(32))
+    monkeypatch.setattr(gaussian, "os", SimpleNamespace(urandom=bytes))  # fixes the noise and the sampling
     reviews, review = {}, Assessor.review_proposal
 
     def keep_review(assessor, message, control):

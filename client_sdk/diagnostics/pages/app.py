@@ -113,8 +113,8 @@ class _Views:
 
     def _follow_trial(self, study: Study) -> str:
         """Start the local trial of a waiting study, once, and return its progress."""
-        key = study.sha256
-        if key not in self._trials and study.needs_decision and study.local_trial is None and awaits_trial(study):
+        key, can_run = study.sha256, awaits_trial(study) and not study.has_new_code
+        if key not in self._trials and study.needs_decision and study.local_trial is None and can_run:
             arguments = self._home, study, partial(self._progress.__setitem__, key)
             self._trials[key] = threading.Thread(target=try_study, args=arguments, daemon=True)
             self._trials[key].start()
