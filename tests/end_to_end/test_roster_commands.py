@@ -143,7 +143,7 @@ async def test_the_operator_signs_and_sees_each_members_role(tmp_path):
             await joined(local, shell, name)
         for option, cause in (("b=boss", "one of site, host, split-worker"), ("c=host", "'c' is not an active site")):
             assert cause in (await shell.run("roster", "sign", "--yes", "--role", option, code=2))[1]
-        assert (await shell.json("site", "status", "--home", "b"))["role"] == "host"
+        assert (await shell.json("site", "status", "--home", "b"))["role"] == "site"  # it accepts code
         signed = await shell.json("roster", "sign", "--yes", "--role", "b=host")
         assert signed["roles"] == {"a": "site", "b": "host"}
         assert not (await shell.json("roster", "sign", "--yes"))["signed"]

@@ -1,4 +1,4 @@
-"""The task that each site runs: a 3D U-Net, and the site's scans. All sites need the same copy of this file."""
+"""The task that each site runs: a 3D U-Net, and the site's scans."""
 
 from foedus import segmentation_task
 from monai import transforms
