@@ -61,6 +61,9 @@ def test_sites_report_the_same_studies_and_ledgers(federation, recording):
                 study.pop(key, None)
             for one in (study, now) if "costs" in study else ():
                 one["costs"] = [cost.partition(";")[0] for cost in one["costs"][:2]]  # without the explanations
+            for message in study.get("messages", ()):
+                if message["kind"] == "StudyDecision":  # a local trial can influence it, which the release lacked
+                    del message["contents"]
             if now["retired"]:
                 assert recording.is_retired
                 assert (now["state"], now["outcome"]) == ("done", study["outcome"] or "retired")

@@ -224,7 +224,9 @@ def test_only_the_narrow_one_among_standardised_columns_is_scaled():
 def test_a_new_head_gets_the_mean_and_the_scale_of_its_targets(loss, factor):
     outputs = 1 if "l1_loss" in loss.__code__.co_names else 2
     targets = torch.cat([DENSITIES, 0.012 * ERRORS[:, 1:]], 1)[:, :outputs]
-    before, after = measure(make_tasks(lambda: network(4, outputs), loss, HIDDEN, targets))
+    # At smaller sites, the noise raises the scale of a narrow column that is far from zero.
+    sites = {"large": slice(0, 2500), "middle": slice(2500, 4500), "small": slice(4500, 6000)}
+    before, after = measure(make_tasks(lambda: network(4, outputs), loss, HIDDEN, targets, sites))
     torch.testing.assert_close(after[2].weight, before[2].weight * 0.012 / factor, atol=0, rtol=0.3)
     torch.testing.assert_close(after[2].bias, targets.mean(0) / factor, atol=0.004, rtol=0)
 
