@@ -216,7 +216,7 @@ def test_a_trial_that_is_cut_short_does_not_object(last, monkeypatch):
     monkeypatch.setattr(WorkLimit, "elapsed", property(lambda _: 1e3 * (reports[-1] > last)))
     task = weight_samples(is_faulty=True)
     result = try_plan(task, fit(task), 3, control=Control(report=reports.append))
-    assert result.share < 0.5
+    assert result.share is None if last < 100 else result.share < 0.5  # a low figure needs the last round
     assert not result.objects
     assert last < max(reports) < last + 5
 
