@@ -46,7 +46,7 @@ _HINT = "simulate the plan, and then submit it with a small privacy.target_epsil
 
 @dataclass(frozen=True, slots=True)
 class _Shapes:
-    """What synthetic records take from the real ones. ``blank`` is a batch of one, empty where sizes vary."""
+    """The shapes and counts of synthetic records. ``blank`` is a batch of one, empty where sizes vary."""
 
     blank: Any
     varies: bool

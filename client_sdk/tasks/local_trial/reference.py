@@ -1,4 +1,4 @@
-"""What a plan is compared with: the best constant, and ordinary training.
+"""The baselines of a local trial: the best constant prediction, and training without DP.
 
 Shape suffixes: M held-out batches, K checkpoints.
 """
