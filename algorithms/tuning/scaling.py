@@ -1,9 +1,9 @@
-"""The scales of raw inputs and small targets, which the server folds into new layers. Only public values are read here.
+"""The scales of raw inputs and small targets, which the server folds into new layers.
 
 The weights always apply to raw values. A first layer with the weight W trains like one with the weight W · scale on
 standardised inputs. See docs/design/scaling.md.
 
-Shape suffixes: D trainable values, I inputs and O outputs of a layer, E all histograms, H bins, K coarse bins.
+Shape suffixes: D trainable values, I inputs and O outputs of a layer, R rows, E all histograms, H bins, K coarse bins.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from ...models.layout import Layout
 from ...models.structure import Layer, find_structure
 from ..interface import ServerRound, Vector
 from ..scaling.comparison import MAX_LISTED, MOST_NOISE
-from ..scaling.histograms import COARSE, FINE, FLAGS, LOWEST_POWER, NUM_BINS, Mask, list_estimates
+from ..scaling.histograms import COARSE, FINE, FLAGS, LOWEST_POWER, NUM_BINS, Mask, encode_rows, list_estimates
 from .direction import Tuning, apply_centres, view_tensors
 from .initial_head import looks_untrained
 from .statistics import Floats, Scales
@@ -31,6 +31,7 @@ _LEAST_MISFIT = 1.5  # of the initial outputs, in scales of the targets; the bes
 _SIGNIFICANT, _LONGEST_TAIL = 4.5, 64.0  # a bin's least count in deviations, and its largest value in column sizes
 _MOSTLY = 0.75  # of a column's values
 _CUTTING_NOISE, _MOST_CUT = 0.07, 3.0  # about this much cuts off the tails, and a column looks up to so much narrower
+_FAR, _FEWEST_FAR = 256.0, 0.01  # a distance in scales that drowns a record's other inputs, and a share of the records
 _POWERS = 4.0 ** (LOWEST_POWER + np.arange(COARSE.size // 2))
 _VALUES_K = np.concatenate([[0, 1], _POWERS, -_POWERS])  # the flags, and the middles of the coarse bins
 
@@ -106,6 +107,18 @@ def estimate_spreads(histograms_E: Vector | Floats, num_inputs: int) -> Columns:
     return Columns(centres_I, np.maximum(scales_I, least_I), is_known_I, large_I, shares_IK[:, 0])
 
 
+def find_hidden_tails(examples: list[Floats], noise: float) -> list[int]:
+    """Return the inputs that have values far beyond their scale, in most measurements of these rows with this noise."""
+    rows_RI, rng = np.concatenate(examples), np.random.default_rng(0)
+    exact_IH = encode_rows(rows_RI) / np.mean([np.linalg.norm(encode_rows(one)) for one in examples[:32]])
+    shares = []
+    for _ in range(5):
+        columns = estimate_spreads(rng.normal(exact_IH, noise), len(exact_IH))
+        is_far_RI = np.abs(rows_RI - columns.centres_I) > _FAR * columns.scales_I
+        shares.append(is_far_RI.mean(axis=0) * columns.is_known_I)
+    return [*map(int, np.flatnonzero(np.median(shares, axis=0) > _FEWEST_FAR))]
+
+
 def _choose_scales(round: ServerRound, inputs: Columns, layer: Layer, views: dict[str, Floats]) -> Floats | None:
     """Return the scales of a new layer's inputs, or None if it needs none."""
     centres_I, scales_I, is_known_I, large_I, zeros_I = inputs
@@ -118,7 +131,7 @@ def _choose_scales(round: ServerRound, inputs: Columns, layer: Layer, views: dic
         scales_I = np.where(is_narrow_I, scales_I / min(1.0, widest), 1.0)
     else:
         return None
-    if not _is_new(layer, views):
+    if not is_new_layer(layer, views):
         round.inform(f"The inputs of {layer.weight} are not standardised. It seems to be trained, and stays as it is.")
         return None
     return scales_I
@@ -127,7 +140,7 @@ def _choose_scales(round: ServerRound, inputs: Columns, layer: Layer, views: dic
 def _shrink_head(targets: Columns, head: Layer, views: dict[str, Floats], residual: float) -> bool:
     """Give a new head the mean and the scale of small targets. Several share one scale, as the loss weights them."""
     scale, weight_OI = math.sqrt(np.mean(targets.scales_I**2)), views[head.weight]
-    if not targets.is_known_I.all() or scale >= SMALLEST_TARGET or not _is_new(head, views):
+    if not targets.is_known_I.all() or scale >= SMALLEST_TARGET or not is_new_layer(head, views):
         return False
     if len(views) == 2:  # round 1 has measured a linear model without its weight
         residual = float(np.linalg.norm(weight_OI))
@@ -138,7 +151,7 @@ def _shrink_head(targets: Columns, head: Layer, views: dict[str, Floats], residu
     return True
 
 
-def _is_new(layer: Layer, views: dict[str, Floats]) -> bool:
+def is_new_layer(layer: Layer, views: dict[str, Floats]) -> bool:
     """Return whether a layer has PyTorch's initial values, or the constant bias of another initialisation."""
     bias_O = views[layer.bias]
     if not bias_O.any() or (len(bias_O) > 1 and not np.ptp(bias_O)):

@@ -39,6 +39,7 @@ class FindFaults(Call[dict[Scope, str]]):
         compares_batches: Whether to run the checks that depend more on the task's code than on its records.
         has_statistics: Whether the run starts from a model whose BatchNorm layers are trained.
         tries_defaults: Whether an objection of the local trial to the default plan is a fault.
+        plan_json: The run's resolved plan, if there is one.
     """
 
     scopes: tuple[Scope, ...] = ("evaluation", "training", "dp-sgd")
@@ -46,11 +47,13 @@ class FindFaults(Call[dict[Scope, str]]):
     compares_batches: bool = True
     has_statistics: bool = False
     tries_defaults: bool = False
+    plan_json: str = ""
 
     @classmethod
     def for_plan(cls, plan: Plan, split: str = "check", *, has_statistics: bool = False) -> Self:
         """Return the search that a plan needs on a dataset with this ``split``."""
-        return cls(list_scopes(plan, split), plan.training.parameters, has_statistics=has_statistics)
+        scopes, parameters = list_scopes(plan, split), plan.training.parameters
+        return cls(scopes, parameters, has_statistics=has_statistics, plan_json=plan.model_dump_json())
 
     def perform(self, task: Task, control: Control) -> dict[Scope, str]:
         searches = {
@@ -96,14 +99,20 @@ class FindFaults(Call[dict[Scope, str]]):
         if torch_task is None or torch_task.train_function is not None:
             return ""
         from ...trainer.example_scan import describe_training_fault  # imports torch
+        from ...trainer.hidden_tails import describe_hidden_tails
 
         fault = describe_training_fault(
             torch_task, compares_batches=self.compares_batches, has_statistics=self.has_statistics
         )
+        if self.plan_json and not fault:
+            return describe_hidden_tails(torch_task, Plan.model_validate_json(self.plan_json))
         if fault or not self.tries_defaults:
             return fault
         defaults = Plan.model_validate({"name": "defaults", "task": task.name})
         plan = resolve(defaults, DEFAULT_MIN_SITES, task.initial(0).layout).plan
+        with suppress(Exception):
+            if fault := describe_hidden_tails(torch_task, plan):
+                return fault
         result = try_plan(task, plan, DEFAULT_MIN_SITES, control=control)
         return f"The local trial objects to the default plan. {result.text}" if result.objects else ""
 

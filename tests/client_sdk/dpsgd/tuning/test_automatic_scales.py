@@ -16,10 +16,13 @@ from foedus.algorithms.tuning.direction import Tuning, precondition
 from foedus.algorithms.tuning.recipe import GroupSettings, divide_sensitivity
 from foedus.algorithms.tuning.run_structure import with_structure
 from foedus.algorithms.tuning.scaling import estimate_spreads
+from foedus.client_sdk.agent.diagnostics.example_trial import FindFaults
 from foedus.client_sdk.dpsgd.tuning.centring import centre_layers
+from foedus.client_sdk.trainer.call import NO_CONTROL
 from foedus.client_sdk.training.algorithm.runner import train_model
 from foedus.client_sdk.training.algorithm.structure import poll_structure
 from foedus.client_sdk.training.conversion import module_to_model
+from foedus.errors import ConfigError
 from foedus.models.modelfile import ModelFile
 from foedus.models.structure import find_structure
 from foedus.plan import Plan
@@ -122,7 +125,7 @@ class Tied(nn.Module):
 def pretrain(inputs=RAW, targets=LABELS, loss=classify):
     with torch.random.fork_rng():
         torch.manual_seed(0)
-        model = network()
+        model = network(inputs.shape[1])
     optimizer = torch.optim.Adam(model.parameters(), 3e-3)
     for _ in range(300):
         optimizer.zero_grad()
@@ -245,6 +248,38 @@ def test_the_noise_of_small_sites_leaves_narrow_columns_narrow():
     of_input, of_target = np.median(ratios, axis=0)
     assert 1 < of_input < 3.5
     assert 0.7 < of_target < 1.3
+
+
+def add_gains(share):
+    """Return the raw columns, and one that is zero except for some amounts of about 3,000."""
+    is_rare = ERRORS[:, 1:] > torch.special.ndtri(torch.tensor(1 - share))
+    return torch.cat([RAW, is_rare * (8 + ERRORS[:, :1]).exp()], 1)
+
+
+def find_faults(tasks, **keys):
+    search = FindFaults.for_plan(resolve(Plan(name="a", task="a", **keys), 3, tasks["large"].layout()).plan)
+    return replace(search, compares_batches=False).perform(tasks["large"], NO_CONTROL)
+
+
+def test_a_tail_that_the_noise_would_hide_is_refused():
+    tasks = make_tasks(lambda: network(5), inputs=add_gains(0.03))
+    with pytest.raises(ConfigError, match=r"inputs \[4\] of 0.weight.*foedus.Standardize\(5\)"):
+        foedus.simulate(tasks, {"name": "a", "task": "a"})
+    assert not find_faults(tasks, privacy={"ignore_noise_limit": True})
+
+
+TOLERATED = {
+    "visible tail": lambda: {"inputs": add_gains(0.05), "sites": {"large": slice(6000)}},
+    "rare flag": lambda: {"inputs": add_gains(0.03).sign()},
+    "logarithm": lambda: {"inputs": add_gains(0.03).log1p()},
+    "Standardize": lambda: {"model": lambda: nn.Sequential(foedus.Standardize(5), network(5))},
+    "pretrained": lambda: {"model": lambda trained=pretrain(add_gains(0.03)): copy.deepcopy(trained)},  # noqa: B008
+}
+
+
+@pytest.mark.parametrize("name", TOLERATED)
+def test_other_rare_values_are_no_fault(name):
+    assert not find_faults(make_tasks(**{"model": lambda: network(5), "inputs": add_gains(0.03)} | TOLERATED[name]()))
 
 
 def test_a_step_on_raw_inputs_is_that_of_a_twin_on_standardised_ones():
