@@ -77,15 +77,11 @@ class Server:
     runs: RunManager
     port: int
     web_port: int
-    _drain: asyncio.Event
+    draining: asyncio.Event
 
     def drain(self) -> None:
         """Request a drain. It takes place when the ``open_server`` block exits."""
-        self._drain.set()
-
-    async def wait_for_drain(self) -> None:
-        """Wait until a drain is requested."""
-        await self._drain.wait()
+        self.draining.set()
 
 
 @asynccontextmanager

@@ -46,7 +46,7 @@ async def evaluate_submitted_model(fed: Federation, run: Run, round: Round) -> R
 async def _collect(fed: Federation, run: Run, round: Round, work: Work) -> None:
     while True:
         parts = _list_parts(fed, work)
-        await collect_responses(fed, run, round, work, parts, target=len(parts), quorum=0)
+        await collect_responses(fed, run, round, work, parts)
         await retry_failures(fed, run, round, work)
         parts = [part for part in _list_parts(fed, work) if run.plan.cohort.admits(part.site)]
         if sum(part.verdict is Verdict.ACCEPTED for part in parts) >= (run.plan.cohort.quorum or round.quorum):

@@ -39,16 +39,11 @@ class TransferBudget:
     def __init__(self, total_bytes: int) -> None:
         self._download_bytes = int(DOWNLOAD_SHARE * total_bytes)
         self._upload_bytes = total_bytes - self._download_bytes
-        self._reserved_bytes = 0
+        self.reserved_bytes = 0
         self._waiting: dict[Reservation, None] = {}  # an ordered set
         self._uploads: Counter[Hashable] = Counter()
         self._stripes: Counter[Hashable] = Counter()
         self._num_downloads = 0
-
-    @property
-    def reserved_bytes(self) -> int:
-        """The memory that admitted uploads and stripes have reserved."""
-        return self._reserved_bytes
 
     @property
     def num_waiting(self) -> int:
@@ -68,7 +63,7 @@ class TransferBudget:
             if reservation in self._waiting:
                 del self._waiting[reservation]
             else:
-                self._reserved_bytes -= reservation.num_bytes
+                self.reserved_bytes -= reservation.num_bytes
                 _decrement(self._uploads, caller)
             self._admit()
 
@@ -76,18 +71,18 @@ class TransferBudget:
     def reserve_stripe(self, caller: Hashable) -> Iterator[bool]:
         """Hold a stripe's memory during the block if it is free now, and yield whether it was."""
         if (
-            self._reserved_bytes + STREAM_BYTES > self._upload_bytes
+            self.reserved_bytes + STREAM_BYTES > self._upload_bytes
             or (self._stripes.total() + 1) * STREAM_BYTES > self._upload_bytes // 2
             or self._stripes[caller] + 1 >= MAX_UPLOAD_STREAMS
         ):
             yield False
             return
-        self._reserved_bytes += STREAM_BYTES
+        self.reserved_bytes += STREAM_BYTES
         self._stripes[caller] += 1
         try:
             yield True
         finally:
-            self._reserved_bytes -= STREAM_BYTES
+            self.reserved_bytes -= STREAM_BYTES
             _decrement(self._stripes, caller)
             self._admit()
 
@@ -109,9 +104,9 @@ class TransferBudget:
         for reservation in self._waiting:
             if self._uploads[reservation.caller] >= MAX_UPLOADS_PER_CALLER:
                 continue
-            if self._reserved_bytes + reservation.num_bytes > self._upload_bytes:
+            if self.reserved_bytes + reservation.num_bytes > self._upload_bytes:
                 break
-            self._reserved_bytes += reservation.num_bytes
+            self.reserved_bytes += reservation.num_bytes
             self._uploads[reservation.caller] += 1
             admitted.append(reservation)
         for reservation in admitted:

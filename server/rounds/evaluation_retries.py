@@ -34,14 +34,14 @@ async def retry_failures(fed: Federation, run: Run, round: Round, work: Work) ->
             break
         required = list_required(fed, run, work.phase)
         parts = [part for part in _list_parts(fed, work) if part.site in required]
-        await collect_responses(fed, run, round, work, parts, target=len(parts), quorum=0)
+        await collect_responses(fed, run, round, work, parts)
     while failures := _count_failures(fed, run, work):
         await asyncio.sleep(DELAYS_SECONDS[max(failures.values()) - 1])
         for site in failures:
             fed.participations.settle(work, site, Verdict.ASKED)
         # Sites that have timed out are not waited for again.
         parts = [part for part in _list_parts(fed, work) if part.site in failures or part.verdict is Verdict.ACCEPTED]
-        await collect_responses(fed, run, round, work, parts, target=len(parts), quorum=0)
+        await collect_responses(fed, run, round, work, parts)
 
 
 def _count_failures(fed: Federation, run: Run, work: Work) -> dict[str, int]:

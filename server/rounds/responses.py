@@ -6,7 +6,6 @@ from ...protos.messages import Phase, Work
 from ..collection import (
     LENIENCE,
     Collection,
-    CollectionDecision,
     StragglerLimit,
     choose_lenience,
     count_half,
@@ -18,21 +17,12 @@ from .assignments import build_assignment
 
 
 async def collect_responses(
-    fed: Federation,
-    run: Run,
-    round: Round,
-    work: Work,
-    parts: list[Participation],
-    *,
-    target: int,
-    quorum: int,
-    indispensable: str | None = None,
-) -> tuple[Collection, CollectionDecision]:
-    """Call ``send_assignments``, then wait until enough sites have responded or the rest have timed out."""
-    collection = send_assignments(
-        fed, run, round, work, parts, target=target, quorum=quorum, indispensable=indispensable
-    )
-    return collection, await fed.collector.collect(work, collection)
+    fed: Federation, run: Run, round: Round, work: Work, parts: list[Participation]
+) -> Collection:
+    """Call ``send_assignments``, then wait until all sites have responded or timed out."""
+    collection = send_assignments(fed, run, round, work, parts, target=len(parts), quorum=0)
+    await fed.collector.collect(work, collection)
+    return collection
 
 
 def send_assignments(

@@ -238,7 +238,7 @@ async def test_members(tmp_path):
         error = await Shell(tmp_path, folder).refused(5, "AccessDenied", "server", "status")
         assert error["message"].startswith("Status is not allowed for site callers: it needs the role viewer")
 
-        drained = asyncio.create_task(local.server.wait_for_drain())
+        drained = asyncio.create_task(local.server.draining.wait())
         assert await shell.json("server", "drain") == {}
         await asyncio.wait_for(drained, 20)
 

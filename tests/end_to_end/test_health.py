@@ -62,7 +62,7 @@ async def test_watchers_hear_of_the_drain_and_readyz_says_so(tmp_path, monkeypat
 
 async def test_asking_for_a_drain_is_heard(tmp_path):
     async with loopback(tmp_path) as local:
-        drained = asyncio.create_task(local.server.wait_for_drain())
+        drained = asyncio.create_task(local.server.draining.wait())
         await local.operator().Drain(operations_pb2.DrainRequest())
         await asyncio.wait_for(drained, 20)
 

@@ -45,7 +45,10 @@ def test_adapted_model_keeps_its_scores_and_cannot_be_uploaded(federation):
 @pytest.mark.slow
 def test_automatic_run_finishes_as_under_the_release(federation):
     current = federation.describe_tuned_run(finish_study(federation, rounds=31))
-    for key, released in json.loads((federation.folder / "resumed.json").read_text()).items():
+    resumed = json.loads((federation.folder / "resumed.json").read_text())
+    # The committee's random dither moves a weight by about 6e-5, and the round's step by 1.7e-3.
+    assert np.sqrt(np.mean(np.subtract(current["model"], resumed.pop("model")) ** 2)) < 1.5e-4
+    for key, released in resumed.items():
         np.testing.assert_allclose(current[key], released, rtol=1e-4, err_msg=key)
     reported = read_reported(federation)
     assert_includes(federation.json(*reported["command"]), reported["output"])

@@ -110,11 +110,9 @@ class FindFaults(Call[dict[Scope, str]]):
             return fault
         defaults = Plan.model_validate({"name": "defaults", "task": task.name})
         plan = resolve(defaults, DEFAULT_MIN_SITES, task.initial(0).layout).plan
-        with suppress(Exception):
-            if fault := describe_hidden_tails(torch_task, plan):
-                return fault
         result = try_plan(task, plan, DEFAULT_MIN_SITES, control=control)
-        return f"The local trial objects to the default plan. {result.text}" if result.objects else ""
+        objection = f"The local trial objects to the default plan. {result.text}"
+        return objection if result.objects else describe_hidden_tails(torch_task, plan)
 
 
 def _describe_records(task: Task, _control: Control) -> str:

@@ -143,37 +143,12 @@ class ExampleRandomness(TorchFunctionMode):
         return self._draw_integers((n,), torch.empty(0, **options).device, torch.int64).argsort().to(dtype)
 
     def attend(
-        self,
-        query: Tensor,
-        key: Tensor,
-        value: Tensor,
-        attn_mask: Tensor | None = None,
-        dropout_p: float = 0.0,
-        is_causal: bool = False,
-        scale: float | None = None,
-        enable_gqa: bool = False,
+        self, query: Any, key: Any, value: Any, attn_mask: Any = None, dropout_p: float = 0, *args: Any, **named: Any
     ) -> Tensor | None:
         """Compute ``scaled_dot_product_attention``, whose fused kernels draw their own dropout masks."""
         if not 0 < dropout_p < 1 or query.shape[-2] * key.shape[-2] > _MAX_SCORES:
             return None
-        if enable_gqa:
-            key, value = (one.repeat_interleave(query.shape[-3] // one.shape[-3], -3) for one in (key, value))
-        if scale is None:
-            scale = query.shape[-1] ** -0.5
-        kind = query.device.type
-        dtype = torch.get_autocast_dtype(kind) if torch.is_autocast_enabled(kind) else query.dtype
-        dtype = torch.float32 if dtype == torch.float16 else dtype  # the scores may overflow
-        with torch.autocast(kind, enabled=False):
-            scores = (query.to(dtype) * scale) @ key.to(dtype).mT
-        if is_causal:
-            rows, columns = (torch.arange(length, device=query.device) for length in scores.shape[-2:])
-            scores = scores + scores.new_zeros(scores.shape[-2:]).masked_fill_(rows[:, None] < columns, -math.inf)
-        if attn_mask is not None:
-            scores = scores.where(attn_mask, -math.inf) if attn_mask.dtype == torch.bool else scores + attn_mask
-        with torch.autocast(kind, enabled=False):  # a row that is masked throughout gives zeros
-            weights = (torch.softmax if attn_mask is None else torch._safe_softmax)(scores, -1).to(value.dtype)
-        dropped = self.dropout(weights, dropout_p)
-        return (weights if dropped is None else dropped) @ value
+        return attend_explicitly(self.dropout, query, key, value, attn_mask, dropout_p, *args, **named)
 
     def recur(self, *args: Any, func: Any) -> tuple[Tensor, ...] | None:
         """Run a recurrent network, whose fused kernels draw their own dropout masks."""
@@ -214,3 +189,35 @@ _REPLACEMENTS: dict[Any, Callable[..., Any]] = {
     torch.rand_like: lambda mode, *args, **kwargs: mode.uniform(torch.empty_like(*args, **kwargs)),
     torch.randn_like: lambda mode, *args, **kwargs: mode.normal(torch.empty_like(*args, **kwargs)),
 }
+
+
+def attend_explicitly(
+    dropout: Callable[[Tensor, float], Tensor | None],
+    query: Tensor,
+    key: Tensor,
+    value: Tensor,
+    attn_mask: Tensor | None = None,
+    dropout_p: float = 0.0,
+    is_causal: bool = False,
+    scale: float | None = None,
+    enable_gqa: bool = False,
+) -> Tensor:
+    """Compute ``scaled_dot_product_attention`` with a dropout function, which may return None to drop nothing."""
+    if enable_gqa:
+        key, value = (one.repeat_interleave(query.shape[-3] // one.shape[-3], -3) for one in (key, value))
+    if scale is None:
+        scale = query.shape[-1] ** -0.5
+    kind = query.device.type
+    dtype = torch.get_autocast_dtype(kind) if torch.is_autocast_enabled(kind) else query.dtype
+    dtype = torch.float32 if dtype == torch.float16 else dtype  # the scores may overflow
+    with torch.autocast(kind, enabled=False):
+        scores = (query.to(dtype) * scale) @ key.to(dtype).mT
+    if is_causal:
+        rows, columns = (torch.arange(length, device=query.device) for length in scores.shape[-2:])
+        scores = scores + scores.new_zeros(scores.shape[-2:]).masked_fill_(rows[:, None] < columns, -math.inf)
+    if attn_mask is not None:
+        scores = scores.where(attn_mask, -math.inf) if attn_mask.dtype == torch.bool else scores + attn_mask
+    with torch.autocast(kind, enabled=False):  # a row that is masked throughout gives zeros
+        weights = (torch.softmax if attn_mask is None else torch._safe_softmax)(scores, -1).to(value.dtype)
+    dropped = dropout(weights, dropout_p)
+    return (weights if dropped is None else dropped) @ value

@@ -118,7 +118,7 @@ async def mix_models(fed: Federation, run: Run, round: Round) -> Round:
     """Have each site mix its model with those it received, then finish the round or open the global merge."""
     work = Work(run.id, round.number, Phase.MIX)
     parts = fed.participations.in_phase(run.id, round.number, Phase.MIX)
-    collection, _ = await collect_responses(fed, run, round, work, parts, target=len(parts), quorum=0)
+    collection = await collect_responses(fed, run, round, work, parts)
     if await wait_for_required(fed, run, round, work, collection.open_sites):
         return round
     mixed = [

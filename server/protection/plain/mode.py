@@ -28,7 +28,7 @@ from ...rounds.closed_round import ClosedRound
 from ...rounds.closing import close_round, explain_pending
 from ...rounds.compression.updates import open_update, scan_upload
 from ...rounds.protection import OnFailure, ServerProtection
-from ...rounds.responses import collect_responses
+from ...rounds.responses import send_assignments
 from ...rounds.retries import fail_attempt, lacks_required, retry_attempt
 from ...rounds.shortfall import diagnose, list_training_parts
 from ...rounds.summaries import describe_shortfall
@@ -43,9 +43,10 @@ class PlainCollection(ServerProtection):
         fed, reference = self.fed, run.plan.aggregator.reference
         work = Work(run.id, round.number, Phase.TRAIN)
         parts = fed.participations.in_phase(run.id, round.number, Phase.TRAIN)
-        collection, decision = await collect_responses(
+        collection = send_assignments(
             fed, run, round, work, parts, target=round.target, quorum=round.quorum, indispensable=reference
         )
+        decision = await fed.collector.collect(work, collection)
         if decision.state is not CollectionState.MISSED and not lacks_required(fed, run, round, decision.silent):
             return close_round(fed, run, round, explain_pending(fed, run, collection, decision))
         reason = describe_shortfall(fed, round, collection, decision)

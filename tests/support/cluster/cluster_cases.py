@@ -15,7 +15,7 @@ from foedus.client_sdk.config.cluster import ClusterSettings, ParallelLayout
 from foedus.client_sdk.task import TrainingJob
 from foedus.client_sdk.tasks.torch_task import TorchTask
 from foedus.client_sdk.trainer.cluster.communication import Communication
-from foedus.client_sdk.trainer.cluster.loops.step import copy_weights
+from foedus.client_sdk.trainer.cluster.loops.step import list_trainable
 from foedus.client_sdk.trainer.cluster.loops.training import train
 from foedus.client_sdk.trainer.cluster.mesh import make_mesh
 from foedus.client_sdk.trainer.cluster.model.blocks import infer_blocks
@@ -118,7 +118,8 @@ def trained_task(work: TorchTask, case: Case) -> Trained:
     data = Batches(examples, case.training.batch_size, work.collate, CPU)
     model = parallelize_model(work, mesh, case.settings, case.training, CPU, data.batch(range(2)), case.costs)
     mu = case.training.proximal_mu
-    terms = [Term(mu, weight, None) for weight in copy_weights(model) if mu]
+    weights = [model.masters.of(one).detach().clone() for one in list_trainable(model)]
+    terms = [Term(mu, weight, None) for weight in weights if mu]
     size = case.settings.micro_batch_size
     assert size is not None
     progress = train(model, data, job(case.training), size, terms=terms, observer=Advising(case))

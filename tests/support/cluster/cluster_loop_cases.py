@@ -11,7 +11,7 @@ from cluster_dp_sgd import build_rank_dp_sgd
 from foedus.algorithms.interface.correction import Term
 from foedus.client_sdk.config.cluster import ClusterSettings, ParallelLayout
 from foedus.client_sdk.trainer.cluster.jobs.site_task import load_sample_batch
-from foedus.client_sdk.trainer.cluster.loops.step import copy_weights
+from foedus.client_sdk.trainer.cluster.loops.step import list_trainable
 from foedus.client_sdk.trainer.cluster.loops.training import train
 from foedus.client_sdk.trainer.cluster.mesh import make_mesh
 from foedus.client_sdk.trainer.cluster.monitor.observe import Advice, NullObserver
@@ -74,7 +74,8 @@ def run(task, received, job, layout, folder, observer=NullObserver()):  # noqa: 
     folder.mkdir(exist_ok=True)
     file = write_model(folder / "received", received) if dist.get_rank() == 0 else None
     shards = load_weights(model, received.layout, file)
-    terms = [Term(job.training.proximal_mu, weight, None) for weight in copy_weights(model)]
+    weights = [model.masters.of(one).detach().clone() for one in list_trainable(model)]
+    terms = [Term(job.training.proximal_mu, weight, None) for weight in weights]
     method = build_rank_dp_sgd(model, task, data, job.seed, task.private_terms(job), 4) if private else None
     shared = {"loss_scale": model.loss_scale} if model.loss_scale else {}
     state = TrainState(parts=model.parts, optimizers=model.optimizers, masters=model.masters, shared=shared)

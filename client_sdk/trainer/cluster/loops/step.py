@@ -58,8 +58,3 @@ def any_rank(asks: bool, device: torch.device) -> bool:
 def list_trainable(model: ShardedModel) -> tuple[nn.Parameter, ...]:
     """Return the trainable parameters in part and module order."""
     return tuple(p for part in model.parts for p in part.parameters() if p.requires_grad)
-
-
-def copy_weights(model: ShardedModel) -> list[Tensor]:
-    """Copy the master weight of each trainable parameter."""
-    return [model.masters.of(parameter).detach().clone() for parameter in list_trainable(model)]

@@ -10,6 +10,8 @@ import torch.nn.functional as F  # noqa: N812
 from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
+from ....dpsgd.tracing.randomness import attend_explicitly
+
 DropoutKey = tuple[int, int]  # block index, and index of the dropout call within the block
 
 _DROPOUT = ("input", "p", "training", "inplace")
@@ -60,7 +62,7 @@ class TensorParallelDropout(TorchFunctionMode):
         elif func is F.scaled_dot_product_attention:
             arguments = dict(zip(_ATTENTION, args, strict=False)) | named
             if arguments.get("dropout_p") and self._next_dim(arguments["query"]) is not None:
-                return self._attention(**arguments)
+                return attend_explicitly(self._drop_weights, **arguments)
         return func(*args, **named)
 
     def _next_dim(self, tensor: Tensor) -> int | None:
@@ -88,27 +90,5 @@ class TensorParallelDropout(TorchFunctionMode):
         whole = F.dropout(torch.ones(shape, dtype=like.dtype, device=like.device), p, True)
         return whole.narrow(dim, self._rank * local_size, local_size).clone() if is_sharded else whole
 
-    def _attention(
-        self,
-        query: Tensor,
-        key: Tensor,
-        value: Tensor,
-        attn_mask: Tensor | None = None,
-        dropout_p: float = 0.0,
-        is_causal: bool = False,
-        scale: float | None = None,
-        enable_gqa: bool = False,
-    ) -> Tensor:
-        if enable_gqa:
-            repeats = query.shape[-3] // key.shape[-3]
-            key, value = key.repeat_interleave(repeats, -3), value.repeat_interleave(repeats, -3)
-        scores = query @ key.transpose(-2, -1) * (scale if scale is not None else query.shape[-1] ** -0.5)
-        if is_causal:
-            attn_mask = torch.ones(scores.shape[-2:], dtype=torch.bool, device=scores.device).tril()
-        if attn_mask is not None:
-            is_kept = attn_mask.dtype == torch.bool
-            scores = scores.masked_fill(~attn_mask, float("-inf")) if is_kept else scores + attn_mask
-        is_empty = scores.isneginf().all(-1, keepdim=True)  # fully masked rows, as under left padding
-        weights = scores.masked_fill(is_empty, 0.0).softmax(-1).masked_fill(is_empty, 0.0)
-        dropped: Tensor = weights * self._draw_mask(weights, weights.dim() - 3, dropout_p)
-        return dropped.to(value.dtype) @ value
+    def _drop_weights(self, weights: Tensor, p: float) -> Tensor:
+        return weights * self._draw_mask(weights, weights.dim() - 3, p)

@@ -154,7 +154,7 @@ async def test_failed_sync_acknowledges_nothing_and_the_next_start_recovers(tmp_
             disk.failures = 1
             with pytest.raises(ServerUnreachable):  # which sites retry
                 await sites[1].upload(orders[1], update_bytes(3.0))
-            await local.server.wait_for_drain()
+            await local.server.draining.wait()
             seen.update(run=run)
 
     with pytest.raises(DatabaseUnavailable, match="Input/output error"):
