@@ -18,7 +18,7 @@ from release import RELEASES, V0_1, V0_2, V0_3, V0_4, V0_5, V0_6, V0_7, V0_8, Re
 
 UNDECLARED = ("toy", "tables")  # the recorded datasets that are now the site's
 FIGURE = r"[εδ] = [\d.e-]+"
-DECIMAL = r"\d+\.\d+"
+DECIMAL = r"\d+(?:\.\d+)?"
 REWORDED_NOTICES = ("algorithm", "dp_sgd_tuning", "secagg_not_protected")  # not stored: they follow from the plan
 RETIRED_PLAN_KEYS = {
     "secure": (
@@ -124,10 +124,10 @@ def assert_includes(current, released, path="$"):
             elif key == "privacy" and isinstance(value, str):  # a sentence for people, which must keep its figures
                 figures = re.findall(FIGURE, value)
                 assert re.findall(FIGURE, current[key])[: len(figures)] == figures, path
-            elif key == "result" and path.endswith(".verdict"):  # likewise, with as many digits or more
+            elif key == "result" and path.endswith(".verdict"):  # likewise, but they may be rounded
                 for new, old in zip(re.findall(DECIMAL, current[key]), re.findall(DECIMAL, value), strict=True):
-                    assert len(new) >= len(old), path
-                    assert abs(float(new) - float(old)) <= 0.51 * 10 ** -len(old.partition(".")[2]), path
+                    digits = min(len(one.partition(".")[2]) for one in (new, old))
+                    assert abs(float(new) - float(old)) <= 0.55 * 10**-digits, path
             elif key in ("metrics", "baseline_metrics") and path.endswith(".verdict"):  # were the median site's
                 assert current[key].keys() >= value.keys(), path
             elif key == "contents" and ".messages[" in path:  # sentences too, of which only the labels are stable
