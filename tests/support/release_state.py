@@ -125,9 +125,12 @@ def assert_includes(current, released, path="$"):
                 figures = re.findall(FIGURE, value)
                 assert re.findall(FIGURE, current[key])[: len(figures)] == figures, path
             elif key == "result" and path.endswith(".verdict"):  # likewise, but they may be rounded
-                for new, old in zip(re.findall(DECIMAL, current[key]), re.findall(DECIMAL, value), strict=True):
+                texts = [current[key], value]
+                if "±" in value:  # early releases gave a standard deviation in place of the interval
+                    texts = [re.sub(r"±[\d.]+|\(\S+ to \S+\)", "", text) for text in texts]
+                for new, old in zip(*(re.findall(DECIMAL, text) for text in texts), strict=True):
                     digits = min(len(one.partition(".")[2]) for one in (new, old))
-                    assert abs(float(new) - float(old)) <= 0.55 * 10**-digits, path
+                    assert abs(float(new) - float(old)) <= 0.55 * 10**-digits, texts
             elif key in ("metrics", "baseline_metrics") and path.endswith(".verdict"):  # were the median site's
                 assert current[key].keys() >= value.keys(), path
             elif key == "contents" and ".messages[" in path:  # sentences too, of which only the labels are stable
