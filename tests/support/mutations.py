@@ -133,7 +133,7 @@ MUTATIONS = {
         "pass",
     ),
     "rescaled-warm-start": Mutation(
-        "scaling._choose_scales", "test_a_warm_start_keeps_its_weights", "not _is_new(layer, views)", "False"
+        "scaling._choose_scales", "test_a_warm_start_keeps_its_weights", "not is_new_layer(layer, views)", "False"
     ),
     "unnormalized-batch-norm": Mutation(
         "describe_batch_norm", "test_a_needed_batch_norm_is_refused_with_its_replacement", "size > LARGEST", "False"
