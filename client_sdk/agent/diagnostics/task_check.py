@@ -85,7 +85,7 @@ class TaskReport:
     @contextmanager
     def attempt(self, name: str) -> Iterator[None]:
         """Turn an error in the block into a failed finding, and the warnings that it logs into passed ones."""
-        logger, warnings = logging.getLogger(__name__.rpartition(".diagnostics")[0]), _Warnings()
+        logger, warnings = logging.getLogger(__name__.rpartition(".agent")[0]), _Warnings()
         logger.addHandler(warnings)
         self.stage = f"checking: {name}"
         cause: BaseException | None = None
