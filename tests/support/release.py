@@ -109,4 +109,5 @@ V0_7 = Release("0.7.0", "196cd283", 42)
 V0_8 = Release("0.8.0", "ee173bdb", 43)
 RELEASES = {release.name: release for release in (V0_1, V0_2, V0_3, V0_4, V0_5, V0_6, V0_7, V0_8)}
 LATEST = V0_8
+PREVIOUS = V0_8  # the latest release of an earlier minor version, from which the changelog upgrades
 each_release = pytest.mark.parametrize("release", RELEASES.values(), ids=RELEASES)

@@ -5,10 +5,10 @@ import pkgutil
 from inspect import Parameter
 
 import pytest
-from release import RELEASES, ROOT
+from release import PREVIOUS, RELEASES, ROOT
 
 RECORDED = {name: release for name, release in RELEASES.items() if (release.recorded / "api.tsv").exists()}
-# The changelog has the upgrade step for each.
+# The changelog of the next release has the upgrade step for each.
 MOVED = {"foedus.client_sdk." + "connection.results": "foedus.client_sdk.agent.connection.results"}
 REMOVED = {
     "foedus:TorchTask": ["source_files"],
@@ -76,7 +76,9 @@ def test_the_released_names_still_work(release):
 
 def test_the_changelog_names_each_removal():
     changelog = (ROOT / "CHANGELOG.md").read_text(encoding="utf-8")
-    assert [name for names in REMOVED.values() for name in names if f"`{name}`" not in changelog] == []
+    shown = PREVIOUS.read_snapshot("api")
+    removed = [name for item, names in REMOVED.items() for name in names if name in item + shown.get(item, "")]
+    assert [name for name in removed if f"`{name}`" not in changelog] == []
 
 
 @pytest.mark.parametrize(

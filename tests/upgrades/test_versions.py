@@ -9,16 +9,14 @@ from click.testing import CliRunner
 from foedus import __version__
 from foedus.cli import root
 from foedus.errors import UpgradeRequired
-from foedus.protos.versions import is_compatible
 from foedus.server.config import ServerHome
-from release import RELEASES
+from release import PREVIOUS
 from release_federation import reference_scaffold
 from release_state import Recording, opt_out
 from scraping import wait_for
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
-PREVIOUS = [release for release in RELEASES.values() if not is_compatible(release.name)][-1]
 UPGRADE = f"must upgrade to {__version__.rpartition('.')[0]}"
 
 
