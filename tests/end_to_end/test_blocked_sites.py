@@ -31,7 +31,8 @@ async def hospitals(folder):
 
 
 async def submit(world, **keys):
-    return (await asyncio.to_thread(world.client.submit, QUICKSTART | keys, mode_site.make(8))).id
+    plan = QUICKSTART | {"privacy": {"target_epsilon": 8}} | keys
+    return (await asyncio.to_thread(world.client.submit, plan, mode_site.make(8))).id
 
 
 async def approve(world, run, sites=SITES):

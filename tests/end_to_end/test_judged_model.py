@@ -79,10 +79,11 @@ def test_everybody_gets_the_judged_model_and_keeps_earlier_files(tmp_path, monke
             assert read_weight(fetch("short", overwrite=True).path) == 4
             Path("model.safetensors").unlink()
 
-        for name in ("short", "long"):
-            invoke("run", "report", name, *operator)
+        for _ in range(2):
+            invoke("run", "report", "long", *operator)
             invoke("site", "report", "--home", home)
         for command in (
+            ("run", "report", "short", *operator),
             ("run", "report", "long", "slope.py", *operator),
             ("site", "report", "slope.py", "--home", home),
         ):
