@@ -67,7 +67,7 @@ async def test_all_views_show_the_result(tmp_path):
         print(watched.output, shown.output)
         for text in (watched.output, shown.output):
             rows = [line.split() for line in text.splitlines()]
-            assert ["auc", f"{auc:.4g}"] in rows
+            assert ["auc", f"{auc:.2f}"] in [row[:2] for row in rows]
             assert ["dora", "accepted", "200"] in [row[:3] for row in rows]
         assert (await sites.command("report", run.id, tmp_path / "report.html")).exit_code == 0
         assert (await sites.command("export", run.id, "--csv", tmp_path / "metrics.csv")).exit_code == 0

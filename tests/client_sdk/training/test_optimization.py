@@ -152,12 +152,12 @@ def twelve():
 @pytest.mark.sample("False-all")
 @pytest.mark.parametrize("feature", [*FEATURES, "workers"])
 @pytest.mark.parametrize("batched", [False, True])
-def test_feature_matches_a_plain_dp_sgd_loop_and_resumes(feature, batched, tmp_path):
+def test_feature_matches_a_plain_dp_sgd_loop_and_resumes(feature, batched, tmp_path, caplog):
+    caplog.set_level("INFO", "foedus")
     fields, arguments, _ = FEATURES.get(feature, ({"num_workers": 2}, {}, 0))
-    task, sizes = make_task(train_data=twelve, **fields), []
+    task = make_task(train_data=twelve, **fields)
 
     def example_losses(model, batch):
-        sizes.append(len(batch[1]))
         return nn.functional.cross_entropy(model(batch[0].to(task.loss.dtype)).float(), batch[1], reduction="none")
 
     task = replace(task, example_losses=example_losses if batched else None)
@@ -167,7 +167,7 @@ def test_feature_matches_a_plain_dp_sgd_loop_and_resumes(feature, batched, tmp_p
     assert (
         update_error(train_with_interruption(task, received, PRIVATE, tmp_path).model, expected, received) < tolerance
     )
-    assert not batched or max(sizes) == fields.get("micro_batch_size", 12)
+    assert {one.fields["path"] for one in caplog.records if one.msg == "dp_sgd_path_chosen"} == {"graph"}
 
 
 def test_a_custom_optimizer_sees_only_noisy_gradients():

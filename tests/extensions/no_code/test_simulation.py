@@ -218,7 +218,7 @@ def test_wide_table_is_split_over_queries_and_identifiers_are_dropped(tmp_path):
     found = {one.column: one for one in TabularModel.from_model(history.model).preprocessing.features}
     assert set(found) | {"name"} == set(features)
     assert "name" not in found or sum(found["name"].shares.values()) < 0.1  # noise can pass for a category
-    assert (found["code"].kind, found["ph"].centre) == ("categorical", pytest.approx(7.4))
+    assert (found["code"].kind, found["ph"].centre) == ("codes", pytest.approx(7.4))
     assert history.rounds[-1].metrics["mae"] < 0.5 * TRAIN.cost.std()
 
 
