@@ -107,7 +107,8 @@ def test_every_training_uses_dp_sgd_and_is_charged(algorithm):
             ran.extend(self.private_terms(job).events)
             return super().train_privately(received, job)
 
-    task = Watched(**vars(make(norm="layer")))
+    # The search for statistics follows every caller of ``draw``, and so reaches the reference's averages.
+    task = Watched(**vars(make(norm="layer")) | {"public_class_weights": True, "public_preprocessing": True})
     job = TrainingJob(
         run="r",
         round=1,
