@@ -167,7 +167,7 @@ async def test_a_trial_run_brings_the_code_and_each_approval_tries_its_version(t
                 assert "local trial" in study.approve("south", trial, "--with", "size=100")
                 study.await_code("east", trial)
                 before, answer, after = await approve_on_page(east, trial, arguments="size=700")
-                assert ("Running on your records" in before, answer, keeps in after) == (False, "approved", True)
+                assert ("Running on your records" in before, answer, keeps in after) == (False, "approved.", True)
                 assert "run finished: trial run" in submitted.result(600).stdout
             finally:
                 if not submitted.done():
@@ -195,7 +195,7 @@ async def test_a_trial_run_brings_the_code_and_each_approval_tries_its_version(t
             assert find_study(home, frozen).has_new_code
             assert not find_study(home, frozen).decisions
         study.run(*approve, answer="y\ny\n")
-        assert (await approve_on_page(east, frozen, overrule="yes"))[1] == "approved"
+        assert (await approve_on_page(east, frozen, overrule="yes"))[1] == "approved."
         assert not any(find_study(home, frozen).has_new_code for home in (north, east))
         client.stop(frozen)
 

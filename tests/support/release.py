@@ -107,7 +107,8 @@ V0_5 = Release("0.5.0", "966a7a26", 41)
 V0_6 = Release("0.6.0", "b1126e35", 42)
 V0_7 = Release("0.7.0", "196cd283", 42)
 V0_8 = Release("0.8.0", "ee173bdb", 43)
-RELEASES = {release.name: release for release in (V0_1, V0_2, V0_3, V0_4, V0_5, V0_6, V0_7, V0_8)}
-LATEST = V0_8
+V0_9 = Release("0.9.0", "4260a8ad", 43)
+RELEASES = {release.name: release for release in (V0_1, V0_2, V0_3, V0_4, V0_5, V0_6, V0_7, V0_8, V0_9)}
+LATEST = V0_9
 PREVIOUS = V0_8  # the latest release of an earlier minor version, from which the changelog upgrades
 each_release = pytest.mark.parametrize("release", RELEASES.values(), ids=RELEASES)

@@ -96,14 +96,17 @@ class Federation(LocalFederation):
     def home(self, index):
         return self.folder / f"site-{index}"
 
+    def join(self, index, *flags):
+        invitation = self.json("server", "invite", self.home(index).name, "--approved")["invitation"]
+        invoke("site", "join", invitation, "--home", self.home(index), *flags)
+
     def enrol(self, index, task=TASK, policy=""):
         """Enrol a site that opts out of whatever ``policy`` does not set."""
         home = self.home(index)
         home.mkdir(mode=0o700)
         shutil.copy(task, home / "toy.py")
-        invitation = self.json("server", "invite", home.name, "--approved")["invitation"]
         entry = f"{home.resolve()}/toy.py:task_for"
-        invoke("site", "join", invitation, "--home", home, "--task", entry, "--with", f"index={index}", *OPEN_FLAGS)
+        self.join(index, "--task", entry, "--with", f"index={index}", *OPEN_FLAGS)
         config = home / "site.toml"
         config.write_text(config.read_text().replace(entry, "toy.py:task_for"))  # the home can now be moved
         set_policy(SiteHome(home), OPEN_POLICY, {"peers": {"*": "any"}}, policy)

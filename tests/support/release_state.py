@@ -14,7 +14,7 @@ from foedus.core.protections import RETIRED_MODES
 from foedus.server.config import ServerHome
 from foedus.server.storage.database import open_store
 from foedus.simulations import local
-from release import RELEASES, V0_1, V0_2, V0_3, V0_4, V0_5, V0_6, V0_7, V0_8, Release
+from release import RELEASES, V0_1, V0_2, V0_3, V0_4, V0_5, V0_6, V0_7, V0_8, V0_9, Release
 
 UNDECLARED = ("toy", "tables")  # the recorded datasets that are now the site's
 FIGURE = r"[εδ] = [\d.e-]+"
@@ -68,6 +68,7 @@ RECORDINGS = [
         (since(V0_6), "scaled", ["measuring", "head", "plain"]),
         (since(V0_7), "modes", ["masks", "committee"]),
         ([V0_7], "modes", ["groups", "sketch", "shares"]),
+        (since(V0_9), "code", ["code"]),
     )
     for release in releases
     for folder in folders

@@ -78,9 +78,10 @@ class StudyFederation(Federation):
         (study,) = wait_for(list_waiting, 300)
         return study
 
-    def approve(self, index):
+    def approve(self, index, *flags):
         study = self.wait_for_study(index)
-        self.json("site", "studies", "approve", study["id"], "--digest", study["sha256"], "--home", self.home(index))
+        flags = *flags, "--digest", study["sha256"], "--home", self.home(index)
+        self.json("site", "studies", "approve", study["id"], *flags)
         return study["id"]
 
     def approve_everywhere(self):

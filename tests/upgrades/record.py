@@ -14,7 +14,7 @@ from pathlib import Path
 from release import RELEASES
 
 HERE = Path(__file__).resolve().parent
-ARCHIVES = ("homes", "studies", "automatic", "scaled", "modes")
+ARCHIVES = ("homes", "studies", "automatic", "scaled", "modes", "code")
 SNAPSHOTS = ("constants", "json", "balances", "api")
 USER = {"LOGNAME": "administrator"}  # each approval stores it
 

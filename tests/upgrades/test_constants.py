@@ -7,11 +7,7 @@ import pytest
 from release import LATEST
 
 # The names of each kind that were removed since the release. The changelog lists those that users saw.
-REMOVED = {
-    "event": "worker_read_failed",
-    # These are private context variables, which look like metrics.
-    "metric": "foedus_declared_names{} foedus_example_group{} foedus_split_watchers{}",
-}
+REMOVED = {}
 
 
 @pytest.fixture(scope="module")

@@ -8,9 +8,7 @@ from release import CURRENT, LATEST
 from services import find_program
 
 # The ends of the keys that were removed since the release. The changelog lists them.
-REMOVED = tuple(
-    f"performance.metrics.{name}{end}" for name in ("mae", "rmse") for end in ("", ".value", ".low", ".high")
-)
+REMOVED = ()
 
 
 @pytest.mark.slow

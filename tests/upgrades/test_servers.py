@@ -71,7 +71,8 @@ def check_server(federation, recording):
         rounds = sorted((one for one in finished if one["run"] == run["id"]), key=lambda one: one["number"])
         shown = [one.model_sha256 for one in federation.show(run["id"]).rounds if one.model_sha256]
         assert shown == [one["model_sha256"] for one in rounds]
-        check_models(federation, run, rounds)
+        if not run["plan"].get("trial"):  # its model cannot be fetched
+            check_models(federation, run, rounds)
         for report in (one for one in before.get("privacy_reports", ()) if one["run"] == run["id"]):
             if report["training_epsilon"] < float("inf"):
                 assert run["privacy_by_site"][report["site"]]["training_epsilon"] == report["training_epsilon"]

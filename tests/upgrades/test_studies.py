@@ -42,7 +42,7 @@ def check_decrypted_model(federation, run):
         assert (federation.home(index) / "trained-rounds").read_text().split() == list("123")
 
 
-@each_recording("studies", "splits", "automatic", "scaled", "modes")
+@each_recording("studies", "splits", "automatic", "scaled", "modes", "code")
 @pytest.mark.sample("0.3.0-tuned", "0.6.0-homomorphic", "0.7.0-automatic", "0.7.0-groups")
 def test_sites_report_the_same_studies_and_ledgers(federation, recording):
     for index, released in zip(federation.sites, read_reported(federation)["sites"], strict=True):
@@ -84,7 +84,7 @@ def test_sites_report_the_same_studies_and_ledgers(federation, recording):
         assert record.read_bytes() == stored
 
 
-@each_recording("studies", "splits", "automatic", "scaled", "modes")
+@each_recording("studies", "splits", "automatic", "scaled", "modes", "code")
 def test_signed_plans_still_verify(federation):
     home = SiteHome(federation.home(0))
     with open_database(federation) as store:
@@ -98,7 +98,7 @@ def test_signed_plans_still_verify(federation):
         assert not identify_submitter(home, run, bundles[run], altered).verified
 
 
-@each_recording("", "committee-sqlite", "scaffold-sqlite", "studies", "splits", "automatic", "scaled", "modes")
+@each_recording("", "committee-sqlite", "scaffold-sqlite", "studies", "splits", "automatic", "scaled", "modes", "code")
 def test_stored_plans_get_no_default_defence(federation):
     with open_database(federation, read_only=True) as store:
         texts = [text for (text,) in store.query("SELECT plan_json FROM runs")]
@@ -170,3 +170,14 @@ def test_tuned_committee_run_finishes(federation, monkeypatch, delay):
     reported = read_reported(federation)
     assert_includes(federation.json(*reported["command"]), reported["output"])
     federation.json("server", "audit", federation.folder / "server")
+
+
+@each_recording("code")
+@pytest.mark.slow
+def test_study_finishes_with_the_code_that_it_brought(federation):
+    shown = finish_study(federation)
+    versions = [path.read_text() for path in federation.home(0).glob("approved/*/toy.py")]
+    assert sorted("Tanh" in text for text in versions) == [False, True]
+    assert [
+        sum(part.verdict == "accepted" for part in one.participations if part.phase == "train") for one in shown.rounds
+    ] == 3 * [4]

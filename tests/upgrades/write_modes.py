@@ -29,7 +29,7 @@ protections = ["masks", "committee"]
 max_epsilon = 20.0
 """
 PRIVATE = """
-training = { steps = 2, batch_size = 30 }
+training = { steps = 10, batch_size = 30, learning_rate = 0.5 }
 privacy = { unit = "example", target_epsilon = 3.0 }
 evaluation.every = 0
 """

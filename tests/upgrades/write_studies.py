@@ -41,7 +41,8 @@ HOMOMORPHIC_POLICY = 'protections = ["none", "masks", "homomorphic"]\n'
 
 
 @contextmanager
-def start_federation(name, num_sites, task, policy):
+def start_federation(name, num_sites, task=None, policy=""):
+    """Start a federation. Without a task, its sites have the default policy."""
     folder = Path("running", name)
     folder.mkdir(parents=True)
     with StudyFederation(folder, settings={"certificate_seconds": CERTIFICATE_SECONDS}) as federation:
@@ -49,7 +50,10 @@ def start_federation(name, num_sites, task, policy):
         federation.start_server()
         federation.enrol_researcher()
         for index in range(num_sites):
-            federation.enrol(index, task, f'approve_studies = true\nsubmitters = ["researcher"]\n{policy}')
+            if task:
+                federation.enrol(index, task, f'approve_studies = true\nsubmitters = ["researcher"]\n{policy}')
+            else:
+                federation.join(index)
             federation.start(index)
         federation.sign_roster()
         yield federation
