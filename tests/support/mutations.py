@@ -82,7 +82,7 @@ MUTATIONS = {
         "assess_counts", "test_a_site_with_wrong_risks_is_named", "len(pooled.risk_curves) == 1", "False"
     ),
     "clipped-mean-has-the-plain-name": Mutation(
-        "add_means", "test_a_regression_of_any_scale_matches_scikit_learn", "name_clipped(name)", "name"
+        "add_means", "test_the_intervals_of_a_regression", "name_clipped(name)", "name"
     ),
     "padded-codes-merge": Mutation("_refuse_padded_codes", "test_codes_that_are_all_numbers_need_a_type"),
     "century-is-guessed": Mutation(

@@ -311,11 +311,11 @@ def test_a_step_on_raw_inputs_is_that_of_a_twin_on_standardised_ones():
 
 
 class Remembering(nn.Sequential):
-    """Carries its inputs over to the next example, in a weight."""
+    """Adds its inputs to those of the later examples, through a weight."""
 
     def forward(self, inputs):
-        outputs = super().forward(inputs)
-        self[2].bias.data += inputs.sum().detach()
+        outputs = super().forward(inputs + self[0].bias.detach()[0])
+        self[0].bias.data += inputs.sum().detach()
         return outputs
 
 
