@@ -392,6 +392,8 @@ async def test_statistics_are_gathered_anew_after_a_correction_unless_the_run_is
         assert 0.1 < 1000 * await read_scale(await trial.submit(plan)) / scale < 10
 
 
+@pytest.mark.middle
+@pytest.mark.sample("cell")
 @pytest.mark.parametrize("change", ["export", "cell", "options"])
 async def test_statistics_are_reused_until_one_site_changes_its_table(tmp_path, change):
     async def list_statistics():
