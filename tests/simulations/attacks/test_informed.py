@@ -75,11 +75,11 @@ def test_forged_statistics_noise_and_buffers_stay_in_the_honest_range(claims):
         model.register_buffer("scale", torch.ones(2))
         return model
 
-    attacker, centres = Informed(replace(make_unequal(4), model=build)), []
+    attacker, sent = Informed(replace(make_unequal(4), model=build)), []
 
     def train(received, job):
         result, claim = attacker.train(received, job), claims[job.round % 2]
-        centres.append(job.broadcast.get("settings", ())[-WIDTH - 1 : -1])
+        sent.append(job.broadcast.get("settings", ()))
         extras = {name: np.full(len(values), claim) for name, values in result.extras.items()}
         return replace(result, extras=extras, model=replace(result.model, buffers_B=np.full(2, claim, np.float32)))
 
@@ -87,7 +87,8 @@ def test_forged_statistics_noise_and_buffers_stay_in_the_honest_range(claims):
     arrays = simulate(TaskWrapper(attacker, train), honest=honest).model.arrays()
     assert arrays["scale"].tolist() == [1, 1]
     assert score(arrays) > 0.8
-    assert np.linalg.norm(centres[-1] - CENTRE.numpy()) < 0.25 * CENTRE.norm()
+    centre = sent[-1][-2 * WIDTH - 1 : -WIDTH - 1] * sent[-1][-WIDTH:]  # it is sent in units of the scales
+    assert np.linalg.norm(centre - CENTRE.numpy()) < 0.25 * CENTRE.norm()
 
 
 def test_a_disguise_gets_more_past_the_rule_than_the_direct_attack():
