@@ -38,7 +38,7 @@ from ...rounds.loading import NO_CLUSTER, load_tasks
 from ...storage.home import PIN_ROSTER_KEY, Credentials, SiteHome
 from ...task import Task
 from ...task_source.versions import load_config
-from ...tasks.person import TABLE_REFUSAL
+from ...tasks.person import TABLE_REFUSAL, find_refusal
 from ...tasks.placement import find_torch_task
 from ...trainer.device_checks import check_device, check_listed_gpus, check_rehearsal
 from ..connection.enrolment import describe_server, recover
@@ -135,13 +135,12 @@ def _examine_work(
         if changed:
             limits.insert(0, _fail_changed_code(changed))
         return [*limits, check_ledger(home, config.ledger)], 0
-    split = []
-    if isinstance(policy, Policy):
-        split = [name for name, task in policy.tasks.items() if task.split_learning != "none"]
+    listed = policy.tasks if isinstance(policy, Policy) else {}
     tasks, codes, needed_bytes = check_tasks(
         {name: entry for name, entry in config.tasks.items() if name not in changed},
         home.path,
-        split,
+        [name for name, task in listed.items() if task.split_learning != "none"],
+        budgeted=[name for name in listed if isinstance(policy, Policy) and needs_person(home, policy, name)],
         has_data=not config.split_worker,
         devices=config.devices,
         cluster=config.cluster,
@@ -231,6 +230,7 @@ def check_tasks(
     base_folder: Path,
     split: Collection[str] = (),
     *,
+    budgeted: Collection[str] = (),
     has_data: bool = True,
     devices: Devices | None = None,
     cluster: ClusterSettings = NO_CLUSTER,
@@ -239,6 +239,7 @@ def check_tasks(
     """Load each task; return the findings, the code digests and the disk space that the largest task needs.
 
     The models of the tasks in ``split`` are built without weights, since they may not fit on this machine.
+    Those in ``budgeted`` need a ``person``. Its lack is only a warning, since a charged run can still finish.
     """
     if not entries:
         return [Finding("tasks", True, NO_TASK)], {}, 0
@@ -272,6 +273,8 @@ def check_tasks(
                     )
                     continue
             findings.append(Finding(label, True, detail))
+            if has_data and name in budgeted and (refusal := find_refusal(installed.task)):
+                findings.append(Finding(f"person of {name}", True, f"warning: new private studies fail: {refusal}"))
             run_model = name not in split  # such a model may not fit on this machine
             on_device = check_device(name, installed.task, devices, entry)
             if entry.layout is not None and all(finding.ok for finding in on_device):

@@ -105,6 +105,18 @@ async def test_a_well_site_has_nothing_to_mend(federation, home):
     assert "30.0 days left" in named["certificate"].detail
 
 
+@pytest.mark.parametrize(("person", "budget", "is_named"), [(None, 8, True), (None, "none", False), (False, 8, False)])
+async def test_a_site_with_a_budget_learns_that_its_task_lacks_a_person(federation, home, person, budget, is_named):
+    (home.path / "heart.py").write_text(f"{TASK}Heart.person = {person}")
+    fed = federation()
+    async with fed.running() as address:
+        await enrolled(fed, home, address)
+        set_policy(home, {"max_epsilon": budget})
+        findings = await examine(home, SystemClock())
+    assert bad(findings) == set()
+    assert any('person="COLUMN"' in finding.detail for finding in findings) == is_named
+
+
 def test_each_requirement_is_printed_with_the_key_that_causes_it(home):
     home.config.write_text('name = "berlin"\nfederation = "hearts"\nserver = "h:1"\n')
     home.policy.write_text("""
