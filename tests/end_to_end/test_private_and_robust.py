@@ -1,6 +1,9 @@
 """The README's plan with all three defences, among unequal sites that require secure aggregation and have a budget."""
 
+import asyncio
+import itertools
 import re
+from contextlib import suppress
 
 import committee_task
 import numpy as np
@@ -8,6 +11,7 @@ import pytest
 import tuning_site
 from agreement_reference import agree
 from committee_federation import Consortium, make_plan
+from foedus.client_sdk.agent.connection.base_worker import BaseWorker
 from foedus.client_sdk.agent.policy.ledger.entries import Charge
 from foedus.client_sdk.agent.rounds.budget import open_ledger
 from foedus.client_sdk.config import LedgerSettings
@@ -18,7 +22,7 @@ from foedus.protos.v1 import operations_pb2
 from foedus.researcher.commands.run_format import format_run
 from foedus.researcher.dashboard.pages.report import render
 from foedus.server.api.operator import operations
-from foedus.server.protection.committee import substitution
+from foedus.server.protection.committee import collection, substitution
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
@@ -57,9 +61,10 @@ async def test_four_strict_sites_withstand_the_informed_attacker(tmp_path, monke
         plan = world.fed.runs.find(run).plan
         assert (plan.protection, plan.aggregator.name) == ("committee", "agreement")
         assert not world.notices(run).keys() & {"signature_mismatch", "rule_on_weights", "committee_zero_result"}
-        assert stages == [Stage.RANGES, *[Stage.UPDATE] * 6]  # the noise level is known from round 2 on
+        # Round 1 measures the scales, so the noise level is known from round 3 on.
+        assert stages == [Stage.RANGES, Stage.UPDATE, Stage.RANGES, *[Stage.UPDATE] * 5]
         assert not world.notices(run).keys() & {"committee_rounding", "committee_joined_late", "committee_failed"}
-        parts = world.parts(run, 2)
+        parts = world.parts(run, 3)
         assert min(parts, key=lambda site: parts[site].weight) == "s2"
         for home in world.homes.values():
             charges = [one for one in open_ledger(home, LedgerSettings()).chain.entries() if isinstance(one, Charge)]
@@ -71,13 +76,28 @@ async def test_updates_beyond_the_public_ranges_still_count_and_are_charged_once
     caplog.set_level("INFO")
     monkeypatch.setattr(committee_task, "ENTRY", f"{tuning_site.ENTRY}_unequal")
     monkeypatch.setattr(descriptor, "PUBLIC_BITS", 7)
+    refuse, leave = BaseWorker._refuse, collection.leave_public_ranges
+    count, has_left = itertools.count(), asyncio.Event()
+
+    def note_leaving(*arguments):
+        has_left.set()
+        return leave(*arguments)
+
+    async def refuse_late(*arguments):
+        """After two refusals, the stage has missed its quorum. The others must not count against the next one."""
+        with suppress(TimeoutError):
+            await asyncio.wait_for(has_left.wait(), 2 if next(count) >= 2 else 0)
+        await refuse(*arguments)
+
+    monkeypatch.setattr(collection, "leave_public_ranges", note_leaving)
+    monkeypatch.setattr(BaseWorker, "_refuse", refuse_late)
     async with Consortium(tmp_path) as world:
         await world.set_up(4, range(4), policies=dict.fromkeys(range(4), STRICT))
         run = await submit_signed(world, rounds=3)
         await world.until(lambda: world.fed.runs.find(run).state not in ("queued", "running"), seconds=200)
         assert tuning_site.score((await world.finished(run)).arrays()) > 0.88
         assert "work_refused" in caplog.messages
-        assert all(part.weight for part in world.parts(run, 2).values())
+        assert all(part.weight for number in (2, 3) for part in world.parts(run, number).values())
         assert not any("exceed the range" in notice.text for notice in world.notices(run).values())
         for home in world.homes.values():
             assert sum(isinstance(one, Charge) for one in open_ledger(home, LedgerSettings()).chain.entries()) == 3
@@ -99,7 +119,8 @@ async def test_scores_survive_a_restart_and_a_change_of_members(tmp_path, protec
         world.sign(range(1, 5))
         async with operations(world.submitter) as stub:
             await stub.ExtendRun(operations_pb2.ExtendRunRequest(run=run, rounds=3))
-        np.testing.assert_allclose((await world.finished(run)).trainable_D, expected.trainable_D, atol=1e-6)
+        resumed = await world.finished(run)
+        np.testing.assert_allclose(resumed.trainable_D, expected.trainable_D, atol=1e-5)  # the dither is random
 
         values, scores = committee_task.start_values(), np.zeros(5)
         for number in range(1, 6):

@@ -115,9 +115,13 @@ async def _collect_stage(
     for limit in collection.limits:
         limit.count = collection.quorum
     decision = await fed.collector.collect(work, collection)
-    reopened = leave_public_ranges(fed, stage)
-    if reopened is not None:
-        return reopened
+    codes = {part.code for part in fed.participations.in_phase(run.id, round.number, Phase.TRAIN)}
+    if descriptor.has_public_ranges and InvalidUpdate.__name__ in codes:
+        # Wait for the remaining sites, since a late refusal of this stage would count against the next one.
+        collection.quorum = 0
+        collection.ends = min(collection.ends, fed.clock.monotonic() + collection.deadline_seconds)
+        await fed.collector.collect(work, collection)
+        return leave_public_ranges(fed, stage)
     absent = explain_pending(fed, run, collection, decision)
     is_complete = not lacks_required(fed, run, round, decision.silent)
     if (

@@ -8,7 +8,6 @@ from dataclasses import replace
 from ....algorithms.compression.uploads import shrink_layout
 from ....algorithms.extras import build_update_layout
 from ....algorithms.tuning.run_structure import bind_structure
-from ....errors import InvalidUpdate
 from ....planning.noise_step import averages_rounding, find_noise_step, fits_public_ranges
 from ....privacy.committee.protocol.descriptor import MAX_UPLOADS, RoundDescriptor, Stage, group_tensors, tensor_sizes
 from ....privacy.committee.protocol.header import ContributionHeader
@@ -87,15 +86,9 @@ def open_stage(fed: Federation, run: Run, round: Round) -> CommitteeStage | None
     return fed.committee.open(descriptor, committee.roster_version, round.attempt, range_attempt)
 
 
-def leave_public_ranges(fed: Federation, stage: CommitteeStage) -> CommitteeStage | None:
-    """Open the first stage if an update may have exceeded the public ranges. Return None if the stage can go on."""
-    descriptor = stage.descriptor
-    if not descriptor.has_public_ranges:
-        return None
-    parts = fed.participations.in_phase(descriptor.run, descriptor.round, Phase.TRAIN)
-    if all(part.code != InvalidUpdate.__name__ for part in parts):
-        return None
-    descriptor = replace(descriptor, stage=Stage.RANGES, exponents=None, has_public_ranges=False)
+def leave_public_ranges(fed: Federation, stage: CommitteeStage) -> CommitteeStage:
+    """Open the first stage, because an update may have exceeded the public ranges."""
+    descriptor = replace(stage.descriptor, stage=Stage.RANGES, exponents=None, has_public_ranges=False)
     return fed.committee.open(descriptor, stage.roster_version, stage.attempt, stage.range_attempt)
 
 
