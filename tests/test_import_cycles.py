@@ -4,7 +4,7 @@ from graphlib import TopologicalSorter
 
 import grimp
 
-TORCH_MODULES = "foedus.client_sdk.tasks.torch_"
+TASKS = "foedus.client_sdk.tasks"
 
 
 def to_siblings(importer, imported):
@@ -20,7 +20,7 @@ def test_the_package_has_no_import_cycle():
     for importer in modules - {"foedus.core.extensions"}:  # it names the extensions' types, and loads them on demand
         for imported in graph.find_modules_directly_imported_by(importer) & modules:
             # The parts of TorchTask name its type. lint-imports checks that they do not import it at run time.
-            if not (imported == f"{TORCH_MODULES}task" and importer.startswith(TORCH_MODULES)):
+            if not (imported == f"{TASKS}.torch_task" and importer.startswith(TASKS)):
                 sorter.add(*to_siblings(importer, imported))
     order = list(sorter.static_order())  # raises CycleError with the cycle
     assert order.index("foedus.client_sdk.task") < order.index("foedus.client_sdk.training")

@@ -10,11 +10,13 @@ import numpy as np
 import pytest
 from dashboards import TABS, open_dashboard
 from foedus.core.clock import ManualClock
+from foedus.core.notice import Notice
 from foedus.core.output import format_time
 from foedus.models.layout import infer_layout
 from foedus.models.modelfile import Model
 from foedus.protos.v1 import operations_pb2 as pb
 from foedus.researcher.dashboard.source import Cache
+from foedus.server.storage.run_sites import RunSite, SiteStatus
 from histories import START, store_run
 from loopback import loopback, plan, update_bytes
 from real_sites import TASK, enrolled, serving
@@ -133,11 +135,16 @@ async def test_a_finished_run_opens_with_its_curves(tmp_path):
 
 async def test_weights_are_plotted_and_a_losing_site_is_named(tmp_path):
     async with loopback(tmp_path) as local, open_dashboard(local.home.operator) as dashboard:
-        run = store_run(local, 4, ["a", "b", "eve"], wanted=plan(aggregator={"name": "agreement", "f": 1}))
+        wanted = plan(aggregator={"name": "agreement", "f": 1}, cohort={"minimum": 3})
+        run = store_run(local, 4, ["a", "b", "eve"], wanted=wanted)
         with local.fed.runs.store.transaction("a test") as db:
             db.execute("UPDATE participations SET weight = 0.4 WHERE score IS NOT NULL")
             db.execute("UPDATE participations SET weight = weight / 10 WHERE site = 'eve' AND round > 1")
             db.execute("UPDATE runs SET state = 'paused'")
+        members = [RunSite(site, SiteStatus.MEMBER, 1) for site in ("a", "b", "eve", "spare")]
+        local.fed.run_sites.save(run, members[:3], Notice("none", ""))
+        assert "cohort.exclude in the next run" in await dashboard.read(f"runs/{run}/updates")  # the rule needs three
+        local.fed.run_sites.save(run, members, Notice("none", ""))
         updates = await dashboard.read(f"runs/{run}/updates")
         assert f"foedus run amend {run} --remove-site eve'" in updates
         assert re.search("a 100% .*b 100% .*eve 10% ", updates)
