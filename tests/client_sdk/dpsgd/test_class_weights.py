@@ -416,7 +416,8 @@ def test_a_cluster_takes_undeclared_weights_from_the_plan_or_refuses(tmp_path):
         cluster.private_terms(job)
     job = replace(job, training=job.training.model_copy(update={"parameters": {"class_weights": WEIGHTS.tolist()}}))
     start = cluster.initial(0)
-    found = start.trainable_D - cluster.train_privately(start, job).model.trainable_D
+    with use_parameters(job.training.parameters):  # as a site does
+        found = start.trainable_D - cluster.train_privately(start, job).model.trainable_D
     assert_close(found, reference(replace(cluster), replace(cluster).train_data(), weigh_sum))
 
 

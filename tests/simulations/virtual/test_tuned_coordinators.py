@@ -139,7 +139,9 @@ def test_rounds_that_measure_wait_for_the_slow_sites_and_the_others_do_not():
     history = foedus.simulate(tasks, coordinator="asynchronous", buffer={"size": 1}, **keys)
     seconds = np.diff([round.seconds for round in history.rounds])
     waited = [number for number, one in enumerate(seconds, 2) if one == pytest.approx(10, abs=0.1)]
-    assert waited == list_measured_rounds(12)[1:]
+    assert waited == list_measured_rounds(12)[2:]
+    first, second = history.rounds[:2]  # they only measure, so they take no time
+    assert first.upload_bytes == second.upload_bytes
     assert tuning_site.score(history.model.arrays()) > 0.8
     assert history.privacy_loss.epsilon <= 4
 
