@@ -212,7 +212,7 @@ def test_adapted_models_take_raw_columns(trained):
 @pytest.mark.slow
 @pytest.mark.parametrize("keys", [PLAIN, QUICKSTART], ids=["plain", "private"])
 def test_task_check_accepts_missing_values(keys):
-    task = make_task()
+    task = replace(make_task(), person=False)
     plan = Plan.model_validate({"name": "a", "task": "wards"} | keys)
     findings = check_task(task, plan, task.initial(0), num_sites=4, seconds=1).findings
     assert [one for one in findings if not one.ok or "warning" in one.detail] == []
