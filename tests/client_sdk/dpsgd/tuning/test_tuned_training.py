@@ -269,7 +269,8 @@ def test_a_head_comes_close_to_training_without_privacy_at_any_scale(scale):
     accuracy = float((module(inputs[1200:]).argmax(1) == labels[1200:]).float().mean())
     assert accuracy > reference.score(inputs[1200:] / scale - 5, labels[1200:]) - 0.05
     assert [notice.text for notice in history.notices if notice.level == "warning"] == []
-    assert any("The clip norm and the learning rate start at" in notice.text for notice in history.notices)
+    statement = "adapted to the scale of the 48 inputs" if scale > 1 else "The clip norm and the learning rate start at"
+    assert any(statement in notice.text for notice in history.notices)
     assert "ε = 8" in history.privacy or "ε = 7.99" in history.privacy
 
 
